@@ -413,6 +413,104 @@ async def test_a_connection_in_g_that_stays_open_is_left_alone(app, tmp_path):
     shared.close()
 
 
+IN_MEMORY = [
+    ":memory:",
+    "",
+    "file::memory:",
+    "file:a?mode=memory&cache=shared",
+    "file:/a?vfs=memdb",
+]
+
+
+@pytest.mark.parametrize("name", [*IN_MEMORY, "memory.db"])
+async def test_scratch_writes_count_only_in_a_file(run_jobs, tmp_path, monkeypatch, name):
+    monkeypatch.chdir(tmp_path)
+    driver = sqlite3.connect(name, uri=True, check_same_thread=False)
+    scratch = sa.create_engine("sqlite://", creator=lambda: driver, poolclass=sa.StaticPool)
+    Base.metadata.create_all(scratch)
+    sessions = []
+
+    def grant(number):
+        for session in sessions:
+            session.close()
+        sessions.append(orm.Session(scratch))
+        [add, flush, run_sql(INSERT)][number](sessions[-1])
+
+    errors = await run_jobs(grant, [0, 1, 2])
+    sessions[-1].close()
+    scratch.dispose()
+    assert len(errors) == (0 if name in IN_MEMORY else 3)
+
+
+async def test_scratch_writes_do_not_hide_a_forgotten_commit(engine, run_jobs):
+    scratch = sa.create_engine("sqlite://", poolclass=sa.NullPool)
+
+    def grant(_number):
+        add(orm.Session(scratch, binds={Credit: engine}))
+
+    assert_one_loss(await run_jobs(grant))
+
+
+@pytest.mark.parametrize("table", ["main.credit", "shop.credit"])
+async def test_a_drivers_connection_in_memory(app, engine, table):
+    app.teardown_appcontext(lambda _: "db" in flask.g and flask.g.db.close())
+
+    def grant():
+        flask.g.db = driver = sqlite3.connect(":memory:")
+        driver.row_factory = lambda _, row: dict(enumerate(row))
+        driver.execute("ATTACH ? AS shop", [engine.url.database])
+        driver.execute("CREATE TABLE main.credit (number int)")
+        driver.execute(INSERT.replace("credit", table))
+
+    assert len(await handle_in_flask(app, grant)) == (1 if table == "shop.credit" else 0)
+
+
+DJANGO_SCRATCH = """
+import asyncio, django
+from django.conf import settings
+database = dict(ENGINE="django.db.backends.sqlite3", NAME=":memory:")
+settings.configure(DATABASES=dict(default=database))
+django.setup()
+from django.db import connection, transaction
+from tidegate import EventBus
+from tidegate.events import RawEvent, Retry
+
+failures = [ConnectionError()]
+
+async def main():
+    loop, ended = asyncio.get_running_loop(), asyncio.Event()
+    bus = EventBus.durable("sqlite:///events.db", retry=Retry(attempts=2, base=0))
+    await bus.create_tables()
+
+    @bus.on("credit", name="grant")
+    def grant(_):
+        with connection.cursor() as cursor:
+            cursor.execute("CREATE TABLE IF NOT EXISTS scratch (number int)")
+            transaction.set_autocommit(False)
+            cursor.execute("INSERT INTO scratch VALUES (1)")
+            if failures:
+                raise failures.pop()
+            print(cursor.execute("SELECT count(*) FROM scratch").fetchone()[0])
+        loop.call_soon_threadsafe(ended.set)
+
+    async with bus:
+        await bus.publish(RawEvent("credit", 1))
+        await ended.wait()
+    async with bus:
+        print(len(await bus.dlq.list()))
+
+asyncio.run(main())
+"""
+
+
+def test_a_django_job_may_leave_writes_in_memory(tmp_path):
+    command = [sys.executable, "-c", DJANGO_SCRATCH]
+    done = subprocess.run(
+        command, cwd=tmp_path, capture_output=True, text=True, timeout=100, check=False
+    )
+    assert done.stdout.split() == ["1", "0"], done.stderr
+
+
 DJANGO_WORKER = """
 import asyncio, django
 from django.conf import settings

@@ -65,12 +65,13 @@ def close_connections() -> None:
             wrapper.close()
 
 
-def roll_back_writes() -> bool:
+def roll_back_writes(*, include_memory: bool) -> bool:
     """Roll back the connections that have autocommit off and writes. Return whether any did."""
     writers = [
         wrapper
         for wrapper in _list_closable()
-        if not wrapper.autocommit and has_uncommitted_writes(wrapper.connection)
+        if not wrapper.autocommit
+        if has_uncommitted_writes(wrapper.connection, include_memory=include_memory)
     ]
     for wrapper in writers:
         with suppress(Exception):  # a lost connection must not replace the call's outcome

@@ -53,6 +53,7 @@ class HandlerCleanup:
                 result = self._call_and_roll_back(function, transactions)
                 if self._rule.requires_commit and transactions.roll_back_writes():
                     raise self._build_error()
+            transactions.check_commit()  # the handler or a teardown may have caught the error
         if transactions.list_open() and self._warnings_left.acquire(blocking=False):
             _LOG.warning(
                 "Handler %s returned with a SQLAlchemy transaction open, which keeps its "
@@ -74,9 +75,10 @@ class HandlerCleanup:
     def _call_with_django_check(self, function: Callable[[], Any]) -> Any:
         try:
             result = function()
-        finally:
-            had_writes = roll_back_writes()  # also after a failure, or the retry would write twice
-        if had_writes:
+        except BaseException:
+            roll_back_writes(include_memory=True)  # or the retry would write twice
+            raise
+        if roll_back_writes(include_memory=False):
             raise self._build_error()
         return result
 

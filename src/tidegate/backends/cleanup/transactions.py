@@ -1,4 +1,10 @@
-"""Notes the SQLAlchemy transactions that a call begins in its thread."""
+"""Notes the SQLAlchemy transactions that a call begins in its thread.
+
+Concurrent calls may share a session or a connection. If a second call runs a statement or adds a
+row, the transaction is shared, and nobody rolls it back. But no event says which call has changed
+or deleted a loaded row, or for which call another thread writes. If a rollback discards such
+writes, the other running calls can no longer commit that session or connection.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +14,15 @@ from contextlib import suppress
 from functools import cached_property
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, Self
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 from tidegate._internal.import_hooks import ImportHook
-from tidegate.backends.cleanup.writes import StatementLog
+from tidegate.backends.cleanup.writes import StatementLog, has_unflushed_writes, is_write
 from tidegate.backends.sql.statement_text import read_sent_text
+from tidegate.errors import Permanent
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
 
 class _ThreadState(threading.local):
@@ -29,6 +36,9 @@ _listening_lock: Final = threading.Lock()
 _statements: Final[WeakKeyDictionary[Any, StatementLog]] = WeakKeyDictionary()
 # Threads may share a session or a connection. This is the call that began its latest transaction.
 _begun_by: Final[WeakKeyDictionary[Any, Transactions]] = WeakKeyDictionary()
+# The sessions and connections whose latest transaction may hold the writes of any running call.
+_doubtful: Final[WeakSet[Any]] = WeakSet()
+_running: Final[set[Transactions]] = set()
 
 
 class Transactions:
@@ -38,17 +48,23 @@ class Transactions:
     is_shared = False  # whether other code has added its work to one of them
     # Set once the call has left no writes. The next call that uses one then counts as its beginner.
     is_adoptable = False
+    has_lost_writes = False  # whether it has tried to commit one of `_undone`
 
     def __init__(self) -> None:
         self._held: set[Any] = set()
+        # Those that another call's end has rolled back, perhaps with writes of this call.
+        self._undone: set[ref[Any]] = set()
+        self._rolled_back: set[ref[Any]] = set()  # by this call's end, from before the rollback
 
     def __enter__(self) -> Self:
         _listen_to_imported()  # a later import hook may have bypassed ours
         _thread.transactions = self
+        _running.add(self)
         return self
 
     def __exit__(self, *_: object) -> None:
         _thread.transactions = None
+        _running.discard(self)
         self._held.clear()
 
     @cached_property
@@ -63,6 +79,12 @@ class Transactions:
     def committed(self) -> WeakSet[Any]:
         """The sessions and connections that have sent a commit."""
         return WeakSet()
+
+    def add(self, owner: Any) -> None:
+        """Note that the call has begun a transaction."""
+        self.begun[owner] = True
+        self.is_empty = False
+        self._rolled_back.discard(ref(owner))
 
     def hold(self, writer: Any) -> None:
         """Keep the garbage collector from discarding writes before the call's end can see them."""
@@ -85,8 +107,47 @@ class Transactions:
         """Roll back the transactions that hold only this call's work."""
         # A session must roll back its connections itself, so sessions go first.
         for owner in sorted(self._list_own(), key=_statements.__contains__):
+            if self._would_spread_failure(owner):
+                self.is_shared = True
+                return
+            self._rolled_back.add(ref(owner))
+            if owner in _doubtful:
+                self._report_loss(owner)
             with suppress(Exception):  # a lost connection must not replace the call's error
+                if owner not in _statements:
+                    _note_changed_rows(owner)
+            with suppress(Exception):
                 owner.rollback()
+
+    def note_doubt(self, owners: Iterable[Any]) -> None:
+        """Note that some of this call's transactions may hold the writes of another call."""
+        for owner in owners:
+            _doubtful.add(owner)
+            if ref(owner) in self._rolled_back:
+                self._report_loss(owner)
+
+    def is_undone(self, owner: Any) -> bool:
+        """Return whether another call's rollback may have discarded writes of this call."""
+        return ref(owner) in self._undone
+
+    def _report_loss(self, owner: Any) -> None:
+        for call in _running.copy() - {self}:
+            call._undone.add(ref(owner, call._undone.discard))  # noqa: SLF001 - the same class
+
+    def check_commit(self) -> None:
+        """Raise if the call has tried to commit after a loss."""
+        if self.has_lost_writes:
+            raise Permanent(
+                "Concurrent handler calls share a SQLAlchemy session or connection. It was rolled "
+                "back for another call, which may have discarded this call's changes. Open a "
+                "session in each call, or use a scoped_session."
+            )
+
+    def _would_spread_failure(self, owner: Any) -> bool:
+        """A failed commit's rollback would fail newer calls, and their rollbacks the next ones."""
+        if not (self.has_lost_writes and self.is_undone(owner)):
+            return False
+        return not all(call.is_undone(owner) for call in _running.copy())
 
     def roll_back_writes(self) -> bool:
         """Roll back if there are uncommitted writes, and return whether there were."""
@@ -106,9 +167,7 @@ def _has_writes(owner: Any) -> bool:
     """Return whether a session has unflushed changes, or a connection has uncommitted ones."""
     if owner in _statements:
         return _statements[owner].has_uncommitted_writes(owner)
-    if not owner.is_active:  # a flush has failed, and rolled back
-        return False
-    return bool(owner.new or owner.deleted) or any(map(owner.is_modified, owner.dirty))
+    return has_unflushed_writes(owner)
 
 
 def listen() -> None:
@@ -155,8 +214,8 @@ def _note_begin(owner: Any) -> None:
         _begun_by.pop(owner, None)
         return
     _begun_by[owner] = call
-    call.begun[owner] = True
-    call.is_empty = False
+    _doubtful.discard(owner)
+    call.add(owner)
 
 
 def _note_use(owner: Any) -> Transactions | None:
@@ -183,6 +242,17 @@ def _note_use(owner: Any) -> Transactions | None:
 def _note_attach(session: Any, _row: object) -> None:
     if call := _note_use(session):
         call.hold(session)
+    elif begun_by := _begun_by.get(session):
+        begun_by.note_doubt([session])
+
+
+def _note_changed_rows(session: Any, *_: object) -> None:
+    """Look before a flush, and again after a rollback, during which other threads run."""
+    begun_by = _begun_by.get(session)
+    if begun_by is None or session in _doubtful:
+        return
+    if session.deleted or any(map(session.is_modified, session.dirty)):
+        begun_by.note_doubt([session])
 
 
 def _note_join(session: Any, transaction: Any, connection: Any) -> None:
@@ -205,6 +275,25 @@ def _note_statement(connection: Any, cursor: object, statement: object, *_: obje
         statements.add(read_sent_text(statement, connection), cursor, connection)
         if statements.has_changed_rows:
             call.hold(connection)
+    elif (begun_by := _begun_by.get(connection)) and is_write(
+        read_sent_text(statement, connection)
+    ):
+        begun_by.note_doubt(list(begun_by.begun))  # the connection may belong to any session
+
+
+def _check_session_commit(session: Any) -> None:
+    call = _thread.transactions
+    if call and call.is_undone(session):
+        call.has_lost_writes = True
+        call.check_commit()
+
+
+def _note_connection_commit(connection: Any) -> None:
+    """An error here would leave the connection unusable, so the call fails at its end."""
+    call = _thread.transactions
+    if call and call.is_undone(connection):
+        call.has_lost_writes = True
+    _note_commit(connection)
 
 
 def _note_commit(owner: Any, *_: object) -> None:
@@ -219,7 +308,7 @@ _LISTENERS: Final[dict[str, tuple[str, dict[str, Callable[..., None]]]]] = {
         {
             "begin": _note_connection,
             "after_cursor_execute": _note_statement,
-            "commit": _note_commit,
+            "commit": _note_connection_commit,
         },
     ),
     "sqlalchemy.orm": (
@@ -228,6 +317,9 @@ _LISTENERS: Final[dict[str, tuple[str, dict[str, Callable[..., None]]]]] = {
             "after_transaction_create": _note_session,
             "after_begin": _note_join,
             "after_attach": _note_attach,
+            "before_flush": _note_changed_rows,
+            "after_rollback": _note_changed_rows,
+            "before_commit": _check_session_commit,
             "after_commit": _note_commit,
         },
     ),

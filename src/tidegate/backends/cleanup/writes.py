@@ -1,13 +1,16 @@
 """Asks a connection whether its transaction has written.
 
-A positive answer fails a handler's call, so every doubt gives a negative one.
+A positive answer fails a handler's call, so every doubt gives a negative one. Writes to a SQLite
+database without a file do not count, because a commit would not store them either.
 """
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 from contextlib import closing, suppress
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
@@ -56,10 +59,7 @@ class StatementLog:
     def add(self, statement: str, cursor: Any, connection: Any) -> None:
         """Note a statement that has succeeded."""
         self._count_fetched_rows(connection)
-        first_word = _FIRST_WORD.match(statement)
-        verb = first_word[1].upper() if first_word else ""
-        if verb == "WITH" and _WRITE_AFTER_WITH.search(_QUOTED.sub("", statement)):
-            verb = "UPDATE"
+        verb = _read_verb(statement)
         if verb in _WRITES:
             self._has_tried_to_write = True
             if cursor.rowcount != 0:
@@ -107,13 +107,55 @@ class StatementLog:
             self._changes_before_fetch = None
 
 
-def has_uncommitted_writes(driver: Any) -> bool:
+def is_write(statement: str) -> bool:
+    """Return whether a statement tries to change rows."""
+    return _read_verb(statement) in _WRITES
+
+
+def _read_verb(statement: str) -> str:
+    first_word = _FIRST_WORD.match(statement)
+    verb = first_word[1].upper() if first_word else ""
+    if verb == "WITH" and _WRITE_AFTER_WITH.search(_QUOTED.sub("", statement)):
+        return "UPDATE"
+    return verb
+
+
+def has_unflushed_writes(session: Any) -> bool:
+    """Return whether a SQLAlchemy session has added, changed or deleted rows."""
+    if not session.is_active:  # a flush has failed, and rolled back
+        return False
+    rows = (*session.new, *session.deleted, *filter(session.is_modified, session.dirty))
+    return not all(_is_in_memory(session, model) for model in set(map(type, rows)))
+
+
+def _is_in_memory(session: Any, model: type) -> bool:
+    """Ask the connection, because an engine's ``creator`` may ignore its URL."""
+    try:
+        mapper = import_module("sqlalchemy").inspect(model)
+        bind = session.get_bind(mapper=mapper)
+        if bind.dialect.name != "sqlite":
+            return False
+        if bind is bind.engine:
+            bind = session.connection(bind_arguments={"mapper": mapper})
+        return not _list_sqlite_files(bind.connection.dbapi_connection)
+    except Exception:  # noqa: BLE001 - the session has no bind, or cannot connect
+        return False
+
+
+def has_uncommitted_writes(driver: Any, *, include_memory: bool = False) -> bool:
     """Ask a connection whose statements are unknown. Only psycopg and sqlite3 can tell."""
     try:
         if hasattr(getattr(driver, "info", None), "transaction_status"):
             is_open = driver.info.transaction_status == _LIBPQ_IN_TRANSACTION
             return is_open and _ask_postgres(driver)
-        return bool(driver.total_changes and driver.in_transaction) and _ask_sqlite(driver)
+        if not (driver.total_changes and driver.in_transaction):
+            return False
+        databases = _list_sqlite_files(driver)
+        if "main" in databases:
+            databases = ["main"]
+        elif include_memory:
+            databases.append("main")
+        return any(_ask_sqlite(driver, database) for database in databases)
     except Exception:  # noqa: BLE001 - the connection is closed or lost, or has another driver
         return False
 
@@ -174,19 +216,28 @@ def _ask_postgres(driver: Any) -> bool:
         return cursor.fetchone() is not None
 
 
-def _ask_sqlite(driver: Any) -> bool:
-    """Return whether the connection is writing to its main database.
+def _list_sqlite_files(driver: Any) -> list[str]:
+    """Return the names of the connection's databases that have a file."""
+    with closing(driver.cursor()) as cursor:
+        cursor.row_factory = None  # the application may have set that, and `text_factory`
+        databases = cursor.execute("PRAGMA database_list").fetchall()
+    return [os.fsdecode(name) for _, name, file in databases if file]
+
+
+def _ask_sqlite(driver: Any, database: str) -> bool:
+    """Return whether the connection is writing to one of its databases.
 
     ``in_transaction`` is also true for a reader. But SQLite refuses a backup only to a writer.
     """
-    if not _is_backup_refused(driver):
+    if not _is_backup_refused(driver, database):
         return False
     # Another connection's lock may have been the reason. This read lock rules that out.
-    driver.execute("PRAGMA schema_version").fetchall()
-    return _is_backup_refused(driver)
+    quoted = database.replace('"', '""')
+    driver.execute(f'PRAGMA "{quoted}".schema_version').fetchall()
+    return _is_backup_refused(driver, database)
 
 
-def _is_backup_refused(driver: Any) -> bool:
+def _is_backup_refused(driver: Any, database: str) -> bool:
     statuses: list[int] = []
 
     def stop(status: int, *_: int) -> None:
@@ -195,5 +246,5 @@ def _is_backup_refused(driver: Any) -> bool:
 
     plain_class = driver.__class__.__mro__[-2]  # of the application's own copy of SQLite
     with closing(plain_class(":memory:")) as target, suppress(InterruptedError):
-        driver.backup(target, pages=1, progress=stop)
+        driver.backup(target, pages=1, progress=stop, name=database)
     return statuses[0] in _SQLITE_BUSY_OR_LOCKED
