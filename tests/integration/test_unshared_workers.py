@@ -27,7 +27,8 @@ COMMANDS = {
 SERVERS = [
     pytest.param(name, marks=() if name == "uvicorn" else pytest.mark.backends) for name in COMMANDS
 ]
-OWN = ["own-channel", "own-session", "own-session-channel", "own-gateway"]
+ROOMS = ["class", "weak", "cache", "closure", "state"]
+OWN = ["request", "request", "own-channel", "own-session", "own-session-channel", "own-gateway"]
 
 
 def build_command(command, port, app=f"{MODULE}:app"):
@@ -39,10 +40,10 @@ def serve(command, **env):
     return serve_command(*build_command(command, port), port=port, env=env)
 
 
-def read_statuses(server, names):
+def read_statuses(server, names, routes=("async", "sync")):
     statuses = set()
     for name in names:
-        for route in "async", "sync":
+        for route in routes:
             url = f"{server}/{route}/{name}"
             with httpx.stream("GET", url, timeout=60, trust_env=False) as response:
                 statuses.add(response.status_code)
@@ -75,8 +76,18 @@ def test_the_startup_is_refused(name, kind, tmp_path):
 def test_a_channel_is_refused_unless_each_worker_feeds_its_own_clients(name):
     with serve(f"{COMMANDS[name]} --workers 2") as server:
         assert read_statuses(server, OWN) == {200}
-        assert read_statuses(server, ["channel", "unentered"]) == {500}
+        assert read_statuses(server, ["channel", "unentered", "lifespan"]) == {500}
+        assert read_statuses(server, ROOMS, routes=["rooms"]) == {500}
         wait_until(lambda: "pass per_process=True to EventStream" in server.output)
+
+
+def test_a_django_view_may_stream_its_own_channel():
+    port = free_port()
+    app = "tests.integration.unshared_django_app:app"
+    command = build_command(f"{COMMANDS['uvicorn']} --workers 2", port, app)
+    with serve_command(*command, port=port) as server:
+        assert read_statuses(server, ["own"] * 6, routes=["django"]) == {200}
+        assert read_statuses(server, ["room"] * 2, routes=["django"]) == {500}
 
 
 @pytest.mark.parametrize("name", SERVERS)

@@ -6,9 +6,13 @@ As a program, it enters the same in a child process, and has a ``--workers`` opt
 import asyncio
 import multiprocessing
 import os
+import threading
+import weakref
 from contextlib import asynccontextmanager, nullcontext
+from functools import cache
 
 from starlette.applications import Starlette
+from starlette.background import BackgroundTask
 from starlette.responses import Response
 from starlette.routing import Route
 
@@ -26,10 +30,62 @@ KINDS = {"gateway": Gateway, "sessions": Sessions, "": nullcontext}
 async def lifespan(_):
     async with KINDS[os.environ.get("KIND", "")](), own_sessions, own_gateway:
         own_sessions.create("news")
-        yield
+        yield {"news": Channel(), "rooms": {}}
 
 
+class Room:
+    everywhere = {}  # noqa: RUF012
+
+    def __init__(self):
+        self.channel = Channel()
+
+
+weak_channels = weakref.WeakValueDictionary()
+find_room = cache(lambda _: Room())
+tasks = set()
+
+
+def stream_own_work(request):
+    """Start a producer that outlasts the route, in a thread or in a task."""
+    own = request.state.own = Channel()
+    own.publish("started")
+    try:
+        task = asyncio.get_running_loop().create_task(produce(own))
+    except RuntimeError:
+        threading.Timer(0.2, own.publish_threadsafe, ["done"]).start()
+    else:
+        tasks.add(task)
+        task.add_done_callback(tasks.discard)
+        task.get_loop().call_later(0.2, own.publish, "late")
+        request.state.reader = own.subscribe()
+    return EventStream(own, request, background=BackgroundTask(own.close))
+
+
+async def produce(own):
+    await asyncio.sleep(0.2)
+    own.publish("done")
+
+
+def stream_room(find):
+    """Return a route that creates a room at its first use, as a chat does."""
+    return lambda request: EventStream(find(request), request)
+
+
+def build_closure():
+    rooms = {}
+    return lambda _: rooms.setdefault("a", Room()).channel
+
+
+ROOMS = {
+    "class": lambda _: Room.everywhere.setdefault("a", Room()).channel,
+    "weak": lambda _: weak_channels.setdefault("a", Channel()),
+    "cache": lambda _: find_room("a").channel,
+    "closure": build_closure(),
+    "state": lambda request: request.state.rooms.setdefault("a", Room()).channel,
+}
 STREAMS = {
+    "request": stream_own_work,
+    "lifespan": lambda request: EventStream(request.state.news, request),
     "channel": lambda request: EventStream(channel, request),
     "unentered": lambda request: unentered.stream("news", request),
     "own-channel": lambda request: EventStream(channel, request, per_process=True),
@@ -52,6 +108,7 @@ app = Starlette(
         Route("/healthz", lambda _: Response()),
         Route("/async/{name}", stream),
         Route("/sync/{name}", stream_from_thread),
+        *(Route(f"/rooms/{name}", stream_room(find)) for name, find in ROOMS.items()),
     ],
     lifespan=lifespan,
 )

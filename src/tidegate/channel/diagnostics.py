@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable
+from itertools import count
 from typing import Any, Final, Literal
 
 DiagnosticKind = Literal[
@@ -15,6 +16,7 @@ DiagnosticCallback = Callable[[str, dict[str, Any]], None]
 _log = logging.getLogger("tidegate.channel")
 
 _GENERATIONS: Final = 8
+_serials: Final = count()
 
 
 class Diagnostics:
@@ -24,10 +26,11 @@ class Diagnostics:
     returns. To prevent an endless loop, reports beyond eight such generations are only logged.
     """
 
-    __slots__ = ("_callback", "_generation", "_name", "_pending")
+    __slots__ = ("_callback", "_generation", "_name", "_pending", "serial")
 
     def __init__(self, name: str, callback: DiagnosticCallback | None) -> None:
         self._name = name
+        self.serial = next(_serials)  # the channel's, which has no room for another attribute
         self._callback = callback
         self._pending: deque[tuple[int, DiagnosticKind, dict[str, Any]]] = deque()
         # Generation of the report being handled, or 0 outside a callback.

@@ -37,6 +37,11 @@ def close_with(channel: Channel, event_type: str, data: Any, *, keep_history: bo
     channel.close(keep_history=keep_history)
 
 
+def get_serial(channel: Channel) -> int:
+    """Return a number that is higher for a newer channel. Any thread may ask."""
+    return channel._diagnostics.serial
+
+
 def has_ended(channel: Channel) -> bool:
     """Return whether a closed channel has published its last event. Any thread may ask."""
     return channel._closed

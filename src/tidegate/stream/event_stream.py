@@ -126,8 +126,8 @@ class EventStream(Response):
             when the stream opens.
 
     Raises:
-        ConfigError: `source` is a channel, the server runs several workers, and neither this
-            stream nor the channel's `Sessions` has ``per_process``.
+        ConfigError: `source` is a channel that other requests can find, the server runs several
+            workers, and neither this stream nor the channel's `Sessions` has ``per_process``.
         TypeError: `source` has an unsupported type.
         ValueError: an option is invalid, or the channel's epoch is not valid in an id.
     """
@@ -172,7 +172,7 @@ class EventStream(Response):
             source, request, ids=ids, max_queued=max_queued, raw=raw, from_beginning=from_beginning
         )
         if isinstance(self._opener, ChannelOpener) and not per_process:
-            check_workers(self._opener.channel)
+            check_workers(self._opener.channel, request.scope)
         self._drain = self._opener.drain if drain is None else drain
         self._max_age = None if max_age is None else max_age * jittered(0.9, 1.1, rng)
         self._expires = expires
