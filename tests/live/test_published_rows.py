@@ -246,6 +246,37 @@ async def test_a_row_is_refused_in_a_computed_field_of_its_type(publish, broker)
     assert broker.sent == [{"owner": ANN}]
 
 
+@pytest.mark.parametrize(
+    ("hint", "wrap"),
+    [
+        (Any, lambda row: row),
+        (object, lambda row: row),
+        (dict, lambda row: {"owner": row}),
+        (list, lambda row: [row]),
+        (tuple, lambda row: (row,)),
+        (Page, lambda row: Page(items=[row])),
+    ],
+)
+async def test_a_row_is_refused_in_an_untyped_computed_field(broker, row, hint, wrap):
+    @event("member.listed")
+    class Listed(pydantic.BaseModel):
+        member: Any = None
+
+        @pydantic.computed_field
+        def owner(self) -> hint:
+            return wrap(self.member or row)
+
+    routes = [{"pattern": "member.listed", "transports": ["live"], "channel": "news"}]
+    async with Gateway(broker) as gateway:
+        with pytest.raises(InvalidEvent, match=REFUSAL):
+            await gateway.publish("news", "listed", Listed())
+        await gateway.publish("news", "listed", Listed(member="Ann"))
+        async with EventBus(routes=routes, transports=[LiveTransport(gateway)]) as bus:
+            await bus.publish(Listed())  # the bus sends no computed field
+    assert "Ann" in str(broker.sent[0]["owner"])
+    assert broker.sent[1:] == [{"member": None}]
+
+
 async def test_a_serializer_of_all_fields_chooses_what_a_row_sends(publish, broker):
     class Team(pydantic.BaseModel):
         owner: SqlmodelMember
@@ -351,10 +382,10 @@ async def test_a_snapshot_refuses_a_row(broker, row):
             await gateway.put_snapshot("news", {"members": [row]})
 
 
-async def test_an_event_that_does_not_fit_its_class_is_invalid(broker):
+async def test_an_event_whose_fields_cannot_be_chosen_is_invalid(broker):
     async with Gateway(broker) as gateway:
         with pytest.raises(InvalidEvent, match=r"\$\.member"):
-            await gateway.publish("news", "joined", Joined("Ann"))
+            await gateway.publish("news", "joined", Joined({"secret": "private"}))
 
 
 async def test_data_that_contains_itself_is_invalid(broker):

@@ -1,6 +1,7 @@
 """A query's return annotation and decorators determine which fields viewers see."""
 
 import dataclasses
+import enum
 import functools
 import inspect
 from collections import OrderedDict, deque
@@ -43,7 +44,7 @@ from tests.queries.query_models import (
     drop,
     hide_secret,
 )
-from tidegate import Live, bind
+from tidegate import Live, bind, event
 from tidegate.errors import ConfigError
 
 site = query_models.site
@@ -239,6 +240,8 @@ NAMED = {"type": "a", "default": ROW, "metadata": ROW}
         (Public | Cat, Private(**ROW), ANN),
         (Public | dict[str, str], {"error": "none"}, {"error": "none"}),
         (Public | dict[str, Any], ROW, ANN),
+        (Public | dict[str, Any], {"id": "hook"}, {"id": "hook"}),
+        (list[pydantic.SkipValidation[Public]], [ROW], [ANN]),
         (Public | dict[str, Any], Public(**ANN), ANN),
         (Cat | Dog, {"kind": "dog", "lives": 1}, {"kind": "dog", "bark": ""}),
         (Node, {"id": 1, "children": [ROW]}, {"id": 1, "children": [{"id": 1, "children": []}]}),
@@ -285,17 +288,19 @@ def test_an_annotation_chooses_the_fields(site, annotation, value, expected):
         (DuckTyped, {"member": Private(**ROW)}, "would be sent whole"),
         (Bounded, {"item": Private(**ROW)}, "would be sent whole"),
         (Polymorphic, PrivatePolymorphic(**ROW), "would be sent whole"),
-        (list[pydantic.SkipValidation[Public]], [ROW], "unvalidated dict"),
         (OpenHolder, {"member": ROW}, "in place of PublicKeys"),
-        (Holder, assign(Holder(), member=ROW), "unvalidated dict in place of Public"),
+        (
+            Holder,
+            assign(Holder(), member=ROW | {"id": None}),
+            "unvalidated dict in place of Public",
+        ),
         (Holder, assign(Holder(), member=[ROW]), "unvalidated list in place of Public"),
         (Holder, assign(Holder(), member=PrivatePlain(**ROW)), "unvalidated PrivatePlain"),
-        (Holder, assign(Holder(), members=[ROW]), "unvalidated dict"),
-        (Holder, assign(Holder(), members=(Private(**ROW),)), "would be sent whole"),
+        (Holder, assign(Holder(), members=iter([ROW])), "list()"),
         (Holder, assign(Holder(), members=(row for row in [ROW])), "list()"),
         (Holder, assign(Holder(), keys=ROW), "unvalidated dict"),
         (Public | Cat, assign(Private(**ROW), id="1"), "In a union"),
-        (None, [assign(Holder(), member=ROW)], "unvalidated dict"),
+        (None, [assign(Holder(), member={"secret": "private"})], "unvalidated dict"),
         (None, (row for row in [ROW]), "list() on it"),
         (None, SimpleNamespace(**ROW), "cannot contain a SimpleNamespace"),
     ],
@@ -304,6 +309,107 @@ def test_a_result_that_would_not_be_filtered_fails(site, caplog, annotation, val
     assert site.evaluate(annotation, lambda: value) == FAILED
     assert logged in caplog.text
     assert "private" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ({"member": ROW}, {"member": ANN}),
+        ({"members": [ROW]}, {"members": [ANN]}),
+        ({"members": (Private(**ROW),)}, {"members": [ANN]}),
+    ],
+)
+def test_an_assigned_value_gets_the_declared_fields(site, values, expected):
+    holder = assign(Holder(), **values)
+    expected = Holder().model_dump() | expected
+    assert site.evaluate(Holder, lambda: holder) == expected
+    assert site.evaluate(None, lambda: holder, response_model=Holder) == expected
+    assert site.evaluate(None, lambda: [holder]) == [expected]
+
+
+class Message(pydantic.BaseModel):
+    content: str | Iterable[Public]
+
+
+def test_an_iterable_in_a_union_keeps_its_items(site):
+    messages = [{"content": "Hi"}, {"content": [ROW, Private(**ROW)]}]
+    expected = [{"content": "Hi"}, {"content": [ANN, ANN]}]
+    assert site.evaluate(list[Message], lambda: messages) == expected
+    assert site.evaluate(None, lambda: messages, response_model=list[Message]) == expected
+
+
+class Role(enum.Enum):
+    OWNER = "owner"
+
+
+@dataclasses.dataclass
+class Profile:
+    bio: str = ""
+    role: Role = Role.OWNER
+    former_role: Role = Role.OWNER
+    tags: list[str] = ()
+    manager: Plain = None
+
+
+@dataclasses.dataclass
+class Masked:
+    token: pydantic.SecretStr = None
+    initial: Annotated[str, pydantic.AfterValidator(lambda name: name[0])] = None
+
+
+@pytest.mark.parametrize(
+    "values",
+    [{"bio": None}, {"bio": 5}, {"role": None}, {"role": "guest"}, {"tags": ["a", None]}],
+)
+def test_a_dataclass_keeps_a_harmless_value_of_another_type(site, values):
+    defaults = {"bio": "", "role": "owner", "former_role": "owner", "tags": [], "manager": None}
+    assert site.evaluate(Profile, lambda: Profile(**values)) == defaults | values
+
+
+def test_a_null_does_not_disclose_the_subclass_of_a_unions_member(site):
+    member = PrivatePlain(1, None, "private")
+    assert site.evaluate(Plain | Cat, lambda: member) == {"id": 1, "name": None}
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Profile, Profile(bio=ROW)),
+        (Profile, Profile(manager=str(ROW))),
+        (Masked, Masked(token=1234)),
+        (Masked, Masked(initial=1234)),
+        (Plain | Cat, PrivatePlain(1, 5, "private")),
+    ],
+)
+def test_a_value_of_another_type_fails_where_it_could_disclose(site, annotation, value):
+    assert site.evaluate(annotation, lambda: value) == FAILED
+
+
+@event("query.member_joined")
+@dataclasses.dataclass
+class Joined:
+    member: Plain
+    score: float = 0
+
+
+@event("query.member_left")
+@pydantic.dataclasses.dataclass
+class Left:
+    name: Annotated[str, pydantic.PlainSerializer(lambda name: name[0])]
+
+
+@pytest.mark.parametrize(
+    ("wrap", "key"),
+    [(lambda joined: [joined], 0), (Box, "item"), (lambda joined: Struct(joined, "", ""), "id")],
+)
+def test_an_event_sends_only_its_declared_fields(site, wrap, key):
+    for published, expected in (
+        (Joined(PrivatePlain(**ROW)), {"member": ANN, "score": 0}),
+        (Joined(ROW), {"member": ANN, "score": 0}),
+        (Joined(Plain(**ANN), float("nan")), {"member": ANN, "score": None}),
+        (Left("Ann"), {"name": "A"}),
+    ):
+        assert site.evaluate(None, functools.partial(wrap, published))[key] == expected
 
 
 @pytest.mark.filterwarnings("ignore:Mixing V1 models")

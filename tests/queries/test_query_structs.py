@@ -156,6 +156,9 @@ TAGGED = {"type": "member", "id": 1, "fullName": "Ann"}
         (list[Sparse], [Sparse(1), {"id": 1, "owner": msgspec.UNSET}], [{"id": 1}] * 2),
         (Sparse, Sparse(1, Account(**ROW), 2), {"id": 1, "owner": ANN, "note": 2}),
         (Outcome[int], Outcome(ROW), {"value": ANN}),
+        (list[Member], [Member("1", None)], [{"id": 1, "name": None}]),
+        (list[Attrs], [Attrs(1, None)], [{"id": 1, "name": None}]),
+        (Team, Team(None, [Account(**ROW)]), {"id": None, "members": [ANN]}),
         (list[Member], ROW, FAILED),
     ],
 )

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from msgspec import Raw
 from msgspec.structs import replace
 
 from tidegate.capture.channels import check_explicit_name, encode_channel
+from tidegate.channel.event import encode_json
 from tidegate.channel.names import event_type_problem
-from tidegate.errors import InvalidEvent
-from tidegate.events.model.declaration import RawEvent, check_for_clients
+from tidegate.errors import InvalidEvent, UnknownPayload
+from tidegate.events.model.declaration import RawEvent
 from tidegate.events.outbox.writer import build_row
 from tidegate.events.publish.publisher import Options, Preparer, encode_frame
 from tidegate.gateway.publish.reauthorization import REAUTHORIZE, REQUEST_ID
@@ -33,8 +35,11 @@ class LiveEvent(NamedTuple):
 def build_explicit_frame(event: LiveEvent, *, reauthorize: bool = False) -> Frame:
     """Like `build_frame`, for an event that the application publishes by hand."""
     check_explicit_name(event.channel)
-    check_for_clients(RawEvent(event.type, event.data))
-    return build_frame(event, reauthorize=reauthorize)
+    try:
+        body = encode_json(event.data)  # no handler reads it, so it need not suit one
+    except ValueError as error:
+        raise UnknownPayload(event.type, f"it cannot be written as JSON: {error}") from error
+    return build_frame(event._replace(data=Raw(body)), reauthorize=reauthorize)
 
 
 def build_frame(event: LiveEvent, *, reauthorize: bool = False) -> Frame:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from starlette.responses import Response
 
+from tidegate._internal.assigned_values import validate_assigned
 from tidegate._internal.chosen_fields import choose_fields, refuse_rows
 from tidegate._internal.serialization import to_builtins
 from tidegate.channel.event import encode_json
@@ -71,6 +72,7 @@ def to_chunk(item: Any) -> Chunk:
         chunk: Chunk = to_builtins(choose_fields(item))
     elif hasattr(item, "model_dump"):
         refuse_rows(item)
+        item = validate_assigned(item, narrows=True)
         chunk = item.model_dump(mode="json", by_alias=True)
         _omit_absent(item, chunk)
     else:

@@ -5,7 +5,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from decimal import Decimal
-from enum import StrEnum
+from enum import Enum, StrEnum
 from typing import Annotated, Any, ClassVar, Literal, NamedTuple, TypedDict
 from unittest.mock import Mock
 from uuid import UUID, uuid4
@@ -13,6 +13,8 @@ from uuid import UUID, uuid4
 import msgspec
 import pytest
 import sqlmodel
+from hypothesis import given
+from hypothesis import strategies as st
 from pydantic import (
     AfterValidator,
     BaseModel,
@@ -49,6 +51,14 @@ class Tagged(BaseModel):
 
 class Plan(StrEnum):
     PRO = "pro"
+
+
+class Color(Enum):
+    RED = "red"
+
+
+class Level(Enum):
+    LOW = 1
 
 
 class Page[T](BaseModel):
@@ -124,10 +134,20 @@ def build(hint, value):
         (Pair, Pair(REFUND), "$.value.entry"),
         (dict[int | str, int], {"a": 1, 7: 2}, "$.value.7"),
         (dict[int, Entry], {7: REFUND}, "$.value.7"),
-        (set[str | date], {"a", date(2027, 1, 2)}, "$.value"),
+        (set[str | Decimal], {"a", Decimal(7)}, "$.value"),
         (Decimal | str, "007", "$.value"),
         (Decimal | str, "7", "$.value"),
-        (str | date, date(2027, 1, 2), "$.value"),
+        (str | Decimal, Decimal(7), "$.value"),
+        (str | bytes, b"7", "$.value"),
+        (Annotated[int | str, PlainSerializer(str)], 7, "$.value"),
+        (Annotated[Level | str, PlainSerializer(lambda level: "1")], Level.LOW, "$.value"),
+        (list[Annotated[int | str, PlainSerializer(str)]], ["a", 7], "$.value[1]"),
+        (UUID | str, UUID(int=10).hex, "$.value"),
+        (Annotated[Decimal, AfterValidator(lambda amount: -amount)], 5, "$.value"),
+        (Annotated[float, AfterValidator(lambda price: price * 1.000001)], 5, "$.value"),
+        (Annotated[str, AfterValidator(lambda name: f"_{name}")], "a", "$.value"),
+        (Annotated[str, AfterValidator(lambda text: text[:-1])], "abc", "$.value"),
+        (Annotated[list[int], AfterValidator(lambda ids: ids[1:])], [1, 2, 3], "$.value"),
         (Annotated[int, AfterValidator(lambda euros: 100 * euros)], 5, "$.value"),
         (list[Annotated[str, AfterValidator(lambda text: f"{text}!")]], ["a"], "$.value[0]"),
         (Discounted, Discounted(discount=5), "$.value.discount"),
@@ -155,6 +175,16 @@ def test_a_changed_value_is_refused_with_its_path(hint, value, path):
         (set[int | str], {7, "7"}),
         (Plan | str, "pro"),
         (str | Plan, Plan.PRO),
+        (str | date, date(2027, 1, 2)),
+        (str | int | datetime | None, AT),
+        (UUID | str, str(UUID(int=10))),
+        (Color | str, "red"),
+        (set[str | date], {"a", date(2027, 1, 2)}),
+        (dict[str | UUID, int], {UUID(int=10): 1}),
+        (
+            Annotated[list[int | str | UUID], AfterValidator(lambda ids: ids[::-1])],
+            [7, UUID(int=1)],
+        ),
         (list[int] | tuple[int, ...], (1, 2)),
         (dict[str, Any] | str, {"at": AT, "pair": (1, 2)}),
         (set[str], {f"tag{number}" for number in range(40)}),
@@ -169,9 +199,52 @@ def test_an_unchanged_value_is_accepted(hint, value):
     assert encode(build(hint, value))
 
 
+TEXTS = st.text("ab -_\n\u00a0", max_size=12)
+TIDYING = {
+    "preview": (str, lambda text: text.strip()[:5], TEXTS),
+    "slug": (str, lambda text: "-".join(text.split()).strip("-")[:5], TEXTS),
+    "ids": (list[int], lambda ids: list(set(ids)), st.lists(st.integers(0, 99))),
+    "uuids": (list[UUID], lambda ids: list(set(ids)), st.lists(st.uuids())),
+    "tags": (list[str], lambda tags: [tag.strip()[:5] for tag in reversed(tags)], st.lists(TEXTS)),
+    "labels": (
+        dict[str, int],
+        lambda labels: {label.strip()[:5]: count for label, count in labels.items()},
+        st.dictionaries(TEXTS, st.integers(0, 9), max_size=1),
+    ),
+    "shares": (
+        list[float],
+        lambda votes: [count / sum(votes) for count in votes],
+        st.lists(st.integers(1, 999)),
+    ),
+}
+
+
+@pytest.mark.parametrize("name", TIDYING)
+@pytest.mark.parametrize("kind", ["model", "dataclass"])
+def test_a_value_that_is_only_tidied_is_accepted(name, kind):
+    hint, tidy, values = TIDYING[name]
+
+    @dataclass
+    class Tidied:
+        value: hint
+
+        def __post_init__(self):
+            self.value = tidy(self.value)
+
+    model = create_model("Tidied", value=Annotated[hint, AfterValidator(tidy)])
+    cls = model if kind == "model" else Tidied
+    declaration = Declaration("shop.tidied", cls, None, ())
+
+    @given(values)
+    def check(value):
+        assert isinstance(declaration.decode(declaration.encode(cls(value=value))), cls)
+
+    check()
+
+
 def test_hints_are_resolved_once_for_all_items(monkeypatch):
-    list_members = Mock(wraps=round_trip._list_members)
-    monkeypatch.setattr(round_trip, "_list_members", list_members)
+    list_members = Mock(wraps=round_trip.list_members)
+    monkeypatch.setattr(round_trip, "list_members", list_members)
     counts = []
     for length in 1, 50:
         list_members.reset_mock()

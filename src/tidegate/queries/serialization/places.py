@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict, deque
+from collections.abc import Iterator
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
@@ -32,7 +33,7 @@ _CONTAINERS: Final[dict[str, Any]] = {
     "set": set,
     "frozenset": frozenset,
     "deque": deque,
-    "generator": type(iter([])),
+    "generator": Iterator,
     "dict": dict,
     "typed-dict": dict,
     "frozendict": frozendict,
