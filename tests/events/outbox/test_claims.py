@@ -1,4 +1,4 @@
-"""Which slots a worker keeps while it has no free call."""
+"""Which slots a worker keeps while it has no free call, or while its calls fail."""
 
 import pytest
 
@@ -26,6 +26,7 @@ def clock(monkeypatch):
 def claim(clock):
     """The claim of a worker whose last free call has just been taken."""
     claim = Claim("@handler")
+    claim.assign(OWN)
     claim.busy = lambda: IN_FLIGHT
     claim.note_load(has_free_call=False)
     return claim
@@ -86,3 +87,35 @@ def test_busy_workers_exchange_no_slots(claim, clock):
 def test_a_free_worker_takes_all_that_a_busy_one_has_released():
     plan = Claim("@handler").plan(ALL - OWN, [Holder(IN_FLIGHT, "busy", "")])
     assert plan == Holder(ALL - IN_FLIGHT, "member", "")
+
+
+@pytest.fixture
+def unproven(clock):
+    claim = Claim("@handler")
+    claim.is_proven = lambda: False
+    return claim
+
+
+@pytest.mark.parametrize("held", [frozenset(), OWN, ALL - {63}])
+@pytest.mark.parametrize("has_free_call", [True, False])
+def test_an_unproven_worker_holds_only_its_share(unproven, clock, held, has_free_call):
+    unproven.note_load(has_free_call=has_free_call)
+    clock.now += 5
+    assert unproven.plan(held, [Holder(frozenset([63]), "busy", "")]) == Holder(OWN, "busy", "")
+
+
+def test_an_unproven_worker_is_a_member_until_it_has_its_share(unproven):
+    plan = unproven.plan(frozenset(), [Holder(ALL - IN_FLIGHT, "member", "")])
+    assert plan == Holder(IN_FLIGHT, "member", "")
+
+
+def test_an_unproven_worker_takes_all_slots_if_no_other_works(unproven):
+    assert unproven.plan(OWN, []).slots == ALL
+    assert unproven.plan(OWN, [Holder(frozenset(), "spare", "")]).slots == ALL
+
+
+def test_a_restarted_worker_gets_its_former_slots():
+    claim = Claim("@handler")
+    claim.assign(ALL - OWN)
+    claim.assign(ALL)  # the other worker has stopped
+    assert claim.plan(ALL, [Holder(frozenset(), "member", "")]).slots == ALL - OWN

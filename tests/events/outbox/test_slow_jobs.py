@@ -1,19 +1,30 @@
-"""A worker without a free call passes its other slots to a worker that has one."""
+"""A worker without a free call passes its other slots to a free worker whose calls succeed."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from itertools import islice
+from zlib import crc32
 
 import pytest
 
 from tests.events.outbox.durable import make_bus, record
-from tests.events.outbox.support import by_default_on, item, sql, sqlite_only, until_status
+from tests.events.outbox.support import (
+    by_default_on,
+    item,
+    postgres_only,
+    sql,
+    sqlite_only,
+    until_status,
+)
 from tests.events.transports.durable.support import until
-from tidegate import EventBus
+from tidegate import EventBus, event
 from tidegate.errors import ShutdownTimeout
 from tidegate.events import RawEvent, Route
 from tidegate.events.transports import OutboxTransport
 
 KEYS = [f"user-{number}" for number in range(40)]
+UPPER = range(32, 64)
 FEW = 4  # more keys than share the slow job's slot
 
 
@@ -21,6 +32,12 @@ FEW = 4  # more keys than share the slow job's slot
 def _short_waits(monkeypatch):
     monkeypatch.setattr("tidegate.events.outbox.relay.claims._BUSY_AFTER", 0.2)
     monkeypatch.setattr("tidegate.events.outbox.relay.claims._PROVEN_FREE", 0.5)
+
+
+@event("item.ordered")
+@dataclass
+class Order:
+    name: str
 
 
 class Handler:
@@ -76,6 +93,88 @@ async def test_a_free_worker_runs_the_jobs_behind_a_slow_one(url):
     assert sorted(handler.calls) == sorted(["slow", "next", *KEYS])
 
 
+def list_keys(slots, count):
+    """Return keys whose jobs are in these slots."""
+    keys = (f"key-{number}" for number in range(10_000))
+    return list(islice((key for key in keys if crc32(key.encode()) % 64 in slots), count))
+
+
+@asynccontextmanager
+async def run_beside_a_slow_job(url, handler):
+    """Run ``handler`` in the upper slots, while a slow job occupies the lower slots' worker."""
+    first = make_bus(url, "item*")
+    second = make_bus(url, "item*")
+    slow = Handler(first, pattern="item*")
+    second.subscribe("item*", handler, name="work", concurrency=1, timeout=0.3)
+    async with first:
+        await until_slots(url, 64)
+        async with second:
+            await until_slots(url, 32, 32)
+            await first.publish(item("slow"), key=list_keys([0], 1)[0])
+            await until(lambda: slow.calls)
+            try:
+                yield second
+            finally:
+                slow.gate.set()
+
+
+@postgres_only
+@pytest.mark.parametrize("fault", ["error", "timeout", "undecodable"])
+async def test_a_failure_returns_the_slots_that_were_taken_over(url, fault):
+    async def handler(order: Order):
+        if order.name == "error":
+            raise ConnectionError
+        if order.name == "timeout":
+            await asyncio.Event().wait()
+
+    (key,) = list_keys(UPPER, 1)
+    failing = {} if fault == "undecodable" else {"name": fault}
+    async with run_beside_a_slow_job(url, handler) as bus:
+        await bus.publish(Order("fine"), key=key)
+        await until_slots(url, 1, 63)
+        await bus.publish(RawEvent("item.ordered", failing), key=key)
+        await until_slots(url, 32, 32)
+
+
+@postgres_only
+async def test_a_takeover_needs_a_success_and_eight_after_a_failure(url):
+    calls = []
+
+    async def handler(data):
+        calls.append(data)
+        if data == "error":
+            raise ConnectionError
+
+    (key,) = list_keys(UPPER, 1)
+    async with run_beside_a_slow_job(url, handler) as bus:
+        for batch in [], ["error", *["fine"] * 7]:
+            for data in batch:
+                await bus.publish(item(data), key=key)
+            await until(lambda batch=batch: calls == batch)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(until_slots(url, 1, 63), 2.5)
+        await bus.publish(item("fine"), key=key)
+        await until_slots(url, 1, 63)
+
+
+@postgres_only
+async def test_a_failure_stops_the_jobs_that_were_read_ahead_from_other_slots(url):
+    calls = []
+
+    async def handler(data):
+        calls.append(data)
+        if data == "error":
+            raise ConnectionError
+
+    async with run_beside_a_slow_job(url, handler) as bus:
+        await bus.publish(item("fine"), key=list_keys(UPPER, 1)[0])
+        await until_slots(url, 1, 63)
+        await bus.publish_batch([item("error")] * 20, key=list_keys([1], 1)[0])
+        await until(lambda: "error" in calls)
+        await until_slots(url, 32, 32)
+        assert calls == ["fine", "error"]
+
+
 @sqlite_only
 async def test_a_directly_published_event_also_occupies_a_call(url):
     routes = [Route("item", ["outbox", "memory"]), Route("item.direct", ["memory"])]
@@ -83,6 +182,9 @@ async def test_a_directly_published_event_also_occupies_a_call(url):
     handler = Handler(first, second, pattern="item*")
     async with first, second:
         await until_slots(url, 32, 32)
+        for key in KEYS:  # only a worker that has finished a job takes slots over
+            await first.publish(item(key), key=key)
+        await until(lambda: len(handler.calls) == len(KEYS))
         await first.publish(RawEvent("item.direct", "slow"))
         await until_slots(url, 0, 64)
         handler.gate.set()
@@ -149,7 +251,7 @@ async def test_a_suspect_that_was_passed_on_keeps_the_crash_count_of_its_new_wor
             record(earlier, name=name)
         await until_status(earlier, lambda status: len(status.handlers) == 2)
     async with operator, make_bus(url):  # turns the row into jobs
-        await operator.publish(item("slow"))
+        await operator.publish(item("slow"), key=list_keys(UPPER, 1)[0])
         await until_status(operator, queued=2)
     await sql(url, "UPDATE tidegate_outbox_job SET crashes = 1")
 
@@ -166,8 +268,9 @@ async def test_a_suspect_that_was_passed_on_keeps_the_crash_count_of_its_new_wor
         async with second:
             await until(lambda: other.calls)
             blocker.gate.set()
+            await first.publish(item("quick"), key=list_keys([0], 1)[0])
             await until_slots(url, 64, 63, 1)  # `first` has dropped its copy of the job
             counts = await list_counts()
             other.gate.set()
     assert counts == [2]
-    assert other.calls == ["slow"]
+    assert other.calls == ["slow", "quick"]

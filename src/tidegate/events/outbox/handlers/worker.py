@@ -51,6 +51,8 @@ _PAUSE: Final = 0.5
 _DELETE_DELAY: Final = 0.25
 """How long a job may stay in the table once the inbox has recorded it, and would skip a repeat."""
 _WARNING_INTERVAL: Final = 30.0
+_SUCCESSES_AFTER_FAILURE: Final = 8
+"""A worker that has failed a job gets more than its share only after this many in a row."""
 
 
 class _Ownership(NamedTuple):
@@ -98,6 +100,7 @@ class Worker:
         # This process's share of the subscription.
         self._joined: tuple[Lease, Claim] | None = None  # from `join` until `leave`
         self._owned = _Ownership("", frozenset())  # replaced by `_check_slots` at each change
+        self._successes_due = 1  # until it may hold more than an equal share
 
         # Limits on calls, which jobs share with directly published events.
         self._calls = asyncio.Semaphore(spec.concurrency)
@@ -132,6 +135,7 @@ class Worker:
         claim.busy = self.list_busy_slots
         claim.changed = self._check_slots
         claim.suspects_jobs = lambda: self._crash_candidates > 0
+        claim.is_proven = lambda: self._successes_due == 0
 
     def leave(self) -> None:
         """Leave the slots to other processes."""
@@ -221,6 +225,15 @@ class Worker:
         }
         has_free_call = len(sequences) < self._spec.concurrency and not self._calls.locked()
         if claim.note_load(has_free_call=has_free_call):
+            lease.changed()
+
+    def _note_failure(self) -> None:
+        """Give up the slots beyond an equal share, because the fault may be this process's."""
+        self._successes_due = _SUCCESSES_AFTER_FAILURE
+        if self._joined is None:
+            return
+        lease, claim = self._joined
+        if claim.drop_extra_slots():
             lease.changed()
 
     def _started(self, job: Job) -> bool:
@@ -455,6 +468,7 @@ class Worker:
                     self.health.start_call(job.id, frame.envelope)
                     await self._deliver(frame, job.attempts + 1)
                     job.state = "done"
+                    self._successes_due = max(0, self._successes_due - 1)
         except KeyboardInterrupt, SystemExit, GeneratorExit:
             raise
         except BaseException as error:
@@ -486,6 +500,7 @@ class Worker:
 
     def _fail(self, job: Job, frame: Frame, error: BaseException) -> None:
         """Schedule a retry of a job whose handler has raised, or mark it dead."""
+        self._note_failure()
         retry = self._spec.retry or OUTBOX_RETRY
         error, counts, delay = judge_failure(retry, error, job.attempts + 1)
         # A handler's own exceptions arrive as `HandlerCrashed`, so this one is from decoding.

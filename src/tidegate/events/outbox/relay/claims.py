@@ -35,8 +35,9 @@ class Holder(NamedTuple):
 
     slots: frozenset[int]
     # "member" offers to do the work. "standby" has another broker than the owner. "spare" is a
-    # fallback or is leaving. "busy" and `RECOVERING` have no free call. These values are stored,
-    # and the other relays read them to divide the free slots among the members.
+    # fallback or is leaving. "busy" and `RECOVERING` want no more than their share: they have no
+    # free call, or are not `Claim.is_proven`. These values are stored, and the other relays read
+    # them to divide the free slots among the members.
     role: str
     destination: str  # the id of its broker; empty if unknown
 
@@ -54,6 +55,8 @@ class Claim:
         busy: returns the slots with work in flight. They are not released.
         changed: called after ``slots`` has changed.
         suspects_jobs: returns whether a job in ``slots`` may have caused an earlier crash.
+        is_proven: returns whether its calls succeed. A worker whose calls fail at once is always
+            free, so only a proven worker gets more than an equal share.
         after_crash: set when slots of a relay that crashed are taken over. The user clears it.
         destinations: the recent ids of this process's broker, the current one last.
         other_broker: the id of another broker that gets the events instead; empty if there is none.
@@ -72,6 +75,7 @@ class Claim:
         self.busy: Callable[[], Iterable[int]] = tuple
         self.changed: Callable[[], None] = lambda: None
         self.suspects_jobs: Callable[[], bool] = lambda: False
+        self.is_proven: Callable[[], bool] = lambda: True
         self.after_crash = False
         self.destinations: deque[str] = deque(maxlen=16)
         self.other_broker = self.reader = ""
@@ -81,6 +85,8 @@ class Claim:
         self.leaving = False
         self._full_since = math.inf  # since when no call has been free; see `note_load`
         self._members_since = math.inf  # since when each `plan` has seen another member
+        self._workers = 1  # how many the last `plan` saw, including this one
+        self._oldest_first: list[int] = []  # `slots`, in the order in which they were gained
 
     @property
     def destination(self) -> str:
@@ -90,6 +96,7 @@ class Claim:
     def assign(self, slots: frozenset[int]) -> None:
         """Set `slots`."""
         if slots != self.slots:
+            self._oldest_first = self._sort_by_age(slots)
             self.slots = slots
             self.changed()
 
@@ -101,6 +108,14 @@ class Claim:
         was_busy = self._is_busy()  # it may have given up its slots
         self._full_since = math.inf
         return was_busy
+
+    def drop_extra_slots(self) -> bool:
+        """Stop starting work beyond an equal share. Return whether to plan again at once."""
+        share = math.ceil(SLOTS / self._workers)
+        if len(self.slots) <= share:
+            return False
+        self.assign(frozenset(self._oldest_first[:share]))
+        return True
 
     def is_foreign(self, destination: str) -> bool:
         """Return whether an id is known to be that of another broker."""
@@ -125,9 +140,15 @@ class Claim:
         self.contested = any(self.is_foreign(holder.destination) for holder in others)
 
         self._members_since = min(self._members_since, monotonic()) if members else math.inf
+        self._workers = len([holder for holder in others if holder.role in WORKING_ROLES]) + 1
+        busy_role = RECOVERING if self.suspects_jobs() else "busy"
         if others and self._is_busy():
-            role = RECOVERING if self.suspects_jobs() else "busy"
-            return Holder(self._choose_while_busy(held, others), role, self.destination)
+            return Holder(self._choose_while_busy(held, others), busy_role, self.destination)
+        if others and not self.is_proven():
+            slots = self._choose_share(held, others, self._workers)
+            # The others release slots only to a member, so it is one until it has its share.
+            has_share = len(slots) >= max(1, SLOTS // self._workers)
+            return Holder(slots, busy_role if has_share else "member", self.destination)
 
         if not self.exclusive:
             slots = self._choose_share(held, owners, len(members) + 1)
@@ -151,10 +172,11 @@ class Claim:
         """Return the slots of a worker that has no free call."""
         if monotonic() >= self._members_since + _PROVEN_FREE:
             return held.intersection(self.busy())
-        workers = [holder for holder in others if holder.role in WORKING_ROLES]
-        share = self._choose_share(held, others, len(workers) + 1)
-        if any(holder.role == "member" for holder in workers):
+        share = self._choose_share(held, others, self._workers)
+        if any(holder.role == "member" for holder in others):
             return held & share
+        if not self.is_proven():
+            return share
         return held | share  # nobody would start a job sooner, but each slot needs an owner
 
     def _find_other_broker(self, holders: Sequence[Holder]) -> str:
@@ -169,9 +191,19 @@ class Claim:
         """Return up to an equal share of the slots: first those already held, then free ones."""
         free = _ALL_SLOTS.difference(held, *(holder.slots for holder in owners))
         share = math.ceil(SLOTS / relays)
-        busy = set(self.busy())  # nobody could work in such a slot until it is idle
-        preferred = sorted(held & busy) + sorted(held - busy) + sorted(free)
+        # Nobody could work in a busy slot until it is idle. But a dropped one must not return.
+        busy = self.slots.intersection(self.busy())
+        preferred = sorted(held & busy) + self._sort_by_age(held - busy) + sorted(free)
         return frozenset(preferred[:share])
+
+    def _sort_by_age(self, slots: frozenset[int]) -> list[int]:
+        """Return the longest held slots first, so that the latest gains are released first.
+
+        A failing worker empties its slots. If it got other slots after each restart, it would fail
+        the whole backlog, one share at a time.
+        """
+        known = [slot for slot in self._oldest_first if slot in slots]
+        return known + sorted(slots.difference(known))
 
     def _is_successor(self, others: Sequence[Holder]) -> bool:
         """Return whether to wait as a member, which takes precedence over those on standby.
