@@ -19,7 +19,7 @@ from tidegate.backends.sql.database import TIMEOUT, Database
 from tidegate.backends.sql.drivers import LISTEN_OPTION
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
+    from collections.abc import AsyncIterator, Callable, Sequence
 
     from sqlalchemy.ext.asyncio import AsyncEngine
     from sqlalchemy.pool import ConnectionPoolEntry
@@ -72,6 +72,7 @@ class SharedPostgres(Database):
         super().__init__(url, poolclass=_CompactPool, pool_use_lifo=True)
         self.max_connections = limit
         self.responded_at = 0.0  # when a broker's statement last succeeded; its pools set this
+        self.on_outage: set[Callable[[], None]] = set()  # see `OutboxDatabase.report_outage`
         self._reserved_slot = asyncio.Semaphore()
         self._slots = asyncio.Semaphore(limit - 1)
         self._keepable = asyncio.Semaphore(limit - 2)

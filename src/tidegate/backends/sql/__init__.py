@@ -13,6 +13,7 @@ Module                     Part
 ``pool.py``                Applies the policy to SQLAlchemy's engines
 ``django.py``              Applies the policy to Django's connections in handlers
 ``watchdog.py``            Tells a silent connection from a slow statement
+``outage.py``              Tells a server that is down from a locked one, during a stop
 ``pool_listeners.py``      Keeps an application's pool listeners from failing our connections
 ``autocommit.py``          Tells whether an application's connection is in a transaction
 ``statement_text.py``      Reads bytes, composed SQL and template strings as SQL

@@ -71,6 +71,8 @@ TIMEOUT: Final = 30.0
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _CANCEL_TIMEOUT: Final = 1.0
+_TOO_MANY_CONNECTIONS: Final = "53300"
+_MYSQL_TOO_MANY_CONNECTIONS: Final = ((1040,), (1203,), (1226,))
 _DRIVERS: Final = {
     "postgresql": ("asyncpg", "postgres"),
     "mysql": ("asyncmy", "mysql"),
@@ -250,6 +252,16 @@ class Database:
         finally:
             if watchdog is not None:
                 watchdog.cancel()
+
+    async def responds(self) -> bool:
+        """Return whether the server answers on a new connection, if only to say that it is full."""
+        try:
+            await self._probe("SELECT 1")
+        except Exception as error:  # noqa: BLE001 - each driver has its own errors
+            if self.dialect == "mysql":
+                return error.args[:1] in _MYSQL_TOO_MANY_CONNECTIONS
+            return getattr(error, "sqlstate", None) == _TOO_MANY_CONNECTIONS
+        return True
 
     def take_turn(self) -> AbstractAsyncContextManager[None]:
         """Return the context around each use of a connection, in which a subclass limits them."""

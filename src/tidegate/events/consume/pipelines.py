@@ -144,6 +144,11 @@ class Pipelines:
         )
         return deliver_to(subscription, name, middlewares, self._threads, call, rule=rule)
 
+    def prepare_close(self) -> None:
+        """See `Inbox.prepare_stop`."""
+        if self._inbox is not None:
+            self._inbox.prepare_stop()
+
     async def close(self) -> None:
         """Stop the inbox. The next `build` starts a new one."""
         inbox = self._inbox

@@ -11,6 +11,7 @@ import sqlalchemy as sa
 
 from tidegate._internal.tasks import Jobs
 from tidegate.backends.sql.database import Database
+from tidegate.backends.sql.outage import OutageWatch
 from tidegate.events.inbox.lease import LeaseInbox, WaitingInbox
 from tidegate.events.inbox.store import InboxStore
 from tidegate.events.inbox.transactional import TransactionalInbox
@@ -68,6 +69,7 @@ class Inbox:
         # The first cleanup is early, for processes that never live as long as the interval.
         self._cleanup_delay = min(60.0, self._config.cleanup_interval)
         self._stopped = threading.Event()
+        self._outage = OutageWatch(self._database, self._end_waits)
 
     async def start(self) -> None:
         """Check the table and start the cleanup. Idempotent."""
@@ -92,21 +94,29 @@ class Inbox:
         """Like `lease`, for a transport that cannot postpone an event which is in progress."""
         return WaitingInbox(self.lease(group))
 
+    def prepare_stop(self) -> None:
+        """From now until `stop`, do not wait for a database that is down."""
+        if self._leases:
+            self._outage.start()
+
     async def stop(self) -> None:
         """Write what is outstanding and disconnect. Leases that cannot be released expire."""
         self._stopped.set()
         for inbox in self._leases.values():
             inbox.close()
         try:
-            if self._writers:
-                await asyncio.wait(self._writers, timeout=_FLUSH_TIMEOUT)
+            await self._outage.wait(self._writers, _FLUSH_TIMEOUT)
         finally:
-            if (
-                tasks := [writer for writer in self._writers if writer.cancel()]
-                + self._jobs.cancel()
-            ):
-                await asyncio.wait(tasks, timeout=_FLUSH_TIMEOUT)
+            tasks = [writer for writer in self._writers if writer.cancel()] + self._jobs.cancel()
+            try:
+                await self._outage.wait(tasks, _FLUSH_TIMEOUT)
+            finally:
+                await self._outage.stop()
             await asyncio.gather(self.transactional.close(), self._database.close())
+
+    def _end_waits(self) -> None:
+        for inbox in self._leases.values():
+            inbox.end_waits()
 
     @unit_of_work
     async def _check_table(self) -> None:

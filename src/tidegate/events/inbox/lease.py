@@ -63,6 +63,7 @@ class LeaseInbox(Middleware):
         self._completing: dict[str, asyncio.Future[None]] = {}  # handled; kept until written
         self._releasing: set[str] = set()  # the handler failed, or the claim was not used
         self._reclaimed: set[str] = set()  # their owner's lease ends if its renewals have stopped
+        self._claiming: set[asyncio.Future[None]] = set()  # of `_wanted`, also during its write
         self._expects_claim = False  # a job has completed, and the next one may be about to start
         self._wakeup = asyncio.Event()
         self._closed = False
@@ -101,6 +102,15 @@ class LeaseInbox(Middleware):
     def reclaim(self, delivery: Delivery) -> None:
         """Let the next claim take over the event's lease if its renewals have stopped."""
         self._reclaimed.add(identify(delivery.envelope))
+
+    def end_waits(self) -> None:
+        """Let no call or acknowledgement wait for the database. Completions are still written."""
+        for future in self._claiming:
+            if not future.done():
+                future.set_exception(InboxUnavailable("the database does not respond"))
+        for future in self._completing.values():
+            if not future.done():
+                future.set_result(None)
 
     def close(self) -> None:
         """Make `run` release unused claims and return."""
@@ -146,7 +156,11 @@ class LeaseInbox(Middleware):
             written = asyncio.get_running_loop().create_future()
             self._wanted[event_id] = envelope, written
             self._wakeup.set()
-            await written
+            self._claiming.add(written)
+            try:
+                await written
+            finally:
+                self._claiming.remove(written)
             claim, _ = self._claims.pop(event_id, ("busy", 0.0))
         if claim == "busy":
             if isinstance(receipt, Message):

@@ -62,6 +62,12 @@ class OutboxDatabase(BackgroundDatabase):
         if self.shared is not None:
             self.shared.set_awake(self, awake=awake)
 
+    def report_outage(self) -> None:
+        """Tell a broker on the same connections that the server is down. It stops after the bus."""
+        if self.shared is not None:
+            for callback in self.shared.on_outage:
+                callback()
+
     async def close(self) -> None:
         """Also stop sharing."""
         shared = self.shared

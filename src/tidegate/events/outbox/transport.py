@@ -456,7 +456,7 @@ class OutboxTransport(PreparesRelay, Monitored):
             if self._queue is not None and self._queue.started:
                 minimum = _HANDOVER_TIMEOUT
                 # A job runs again unless its outcome is stored, so that gets most of the time.
-                await self._queue.stop(max(0.75 * (deadline - clock()), minimum))
+                await self._queue.stop(max(0.75 * (deadline - clock()), minimum), relay.outage)
         finally:
             share = min(timeout / 4, (deadline - clock()) / 2)  # the connections must close too
             await relay.close(max(share, minimum))

@@ -58,6 +58,9 @@ _REPLY_SECONDS: Final = 2.0
 _LEAVE_SECONDS: Final = 5.0
 """How long leaving the cluster may delay a shutdown, while the broker is available."""
 
+_OUTAGE_LEAVE_SECONDS: Final = 0.25
+"""The same while it is not. The node's entries then expire."""
+
 _BATCH_SECONDS: Final = 0.02
 """Changes of presence and of user counts collect for this long, to share one broker call."""
 
@@ -340,8 +343,9 @@ class Coordinator(Sleeper):
 
     async def _leave(self) -> None:
         self._streams.on_change = self._streams.user_limit_reached = self._access.prepare = None
+        seconds = _LEAVE_SECONDS if self._node.available else _OUTAGE_LEAVE_SECONDS
         try:
-            async with asyncio.timeout(_LEAVE_SECONDS if self._node.available else 1.0):
+            async with asyncio.timeout(seconds):
                 if self._tracker.enabled:
                     # Without a lifespan, a server stops the node by cancelling every task.
                     if all(task.cancelling() for task in self._tasks.running):

@@ -28,6 +28,7 @@ from tidegate.events.outbox.notifier import JOBS_CHANNEL
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from tidegate.backends.sql.outage import OutageWatch
     from tidegate.events.outbox.database import OutboxDatabase
     from tidegate.events.outbox.handlers.registry import Registry
     from tidegate.events.outbox.relay.lease import Lease
@@ -254,16 +255,15 @@ class HandlerQueue:
         dispatchers = [worker.dispatcher for worker, _ in self._running.values()]
         return bool(dispatchers) and all(dispatcher.runnable for dispatcher in dispatchers)
 
-    async def stop(self, timeout: float) -> None:  # noqa: ASYNC109
-        """Cancel running handlers, and store the outcomes within ``timeout`` seconds."""
+    async def stop(self, timeout: float, outage: OutageWatch) -> None:  # noqa: ASYNC109
+        """Cancel running handlers, and store the outcomes within ``timeout`` or until an outage."""
         self.close()
         running = list(self._running.values())
         self._running = {}
         self._identities = {}
         try:
             await finish([worker.dispatcher for worker, _ in running], 0)
-            if running:
-                await asyncio.wait([task for _, task in running], timeout=timeout)
+            await outage.wait([task for _, task in running], timeout)
         finally:
             for worker, task in running:
                 task.cancel()

@@ -234,6 +234,7 @@ class PostgresBroker(
         for queue in state.reader.queues:
             state.tasks.spawn(queue.run())
         state.sweeper.start()
+        state.shared.on_outage.add(state.tail.note_disconnect)
 
     async def _choose_function(self, pool: Pool) -> str:
         ((can_store,),) = await pool.fetch(_CAN_CALL, f"{pool.schema}.tidegate_broker_store")
@@ -297,6 +298,7 @@ class PostgresBroker(
             await self._close(state)
 
     async def _close(self, state: _Running) -> None:
+        state.shared.on_outage.discard(state.tail.note_disconnect)
         state.tasks.cancel()
         state.publisher.close()
         for queue in state.reader.queues:

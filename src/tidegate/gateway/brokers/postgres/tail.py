@@ -182,7 +182,7 @@ class Tail:
                 # Without a receiver, the read only finds the end of the table.
                 await self._read_page(0 if self._asleep or not self._channels else _PAGE)
         except Exception:
-            self._disconnect()
+            self.note_disconnect()
             raise
         finally:
             self._advancing = False
@@ -196,7 +196,8 @@ class Tail:
                 await self._deliver_page(commit.rows)
         return bool(commits) and all(commit.last <= self._cursor for commit in commits)
 
-    def _disconnect(self) -> None:
+    def note_disconnect(self) -> None:
+        """Report the broker as unavailable, until a read succeeds."""
         if self._connected:
             self._connected = False
             self._sink.on_disconnected()
@@ -208,7 +209,7 @@ class Tail:
         if server != self.server or last < self._cursor:
             self.server = server
             self._cursor = min(self._cursor, last)
-            self._disconnect()
+            self.note_disconnect()
         await self._deliver_page(rows)
         if self._asleep or not self._channels:
             self._cursor = last
