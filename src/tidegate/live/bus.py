@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Protocol
 
 from tidegate.errors import InvalidConfig
@@ -11,7 +12,7 @@ from tidegate.events.publish.publisher import NO_TX
 from tidegate.live.outbox import MIGRATION_ADVICE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from datetime import datetime
 
     from tidegate.capture.models import ModelEvents
@@ -33,10 +34,10 @@ class Starter(Protocol):
     """What the bus needs of a `HandlerStarter`."""
 
     @property
-    def is_active(self) -> bool:
-        """Whether a request has started the service, or is starting it."""
+    def is_responsible(self) -> bool:
+        """Whether a request has started the service, or has left it stopped for a test."""
 
-    def start_for_publish(self) -> _Start | None:
+    def start_for_publish(self, *, has_tx: bool) -> _Start | None:
         """Start if the caller is a request."""
 
 
@@ -87,6 +88,15 @@ class LiveBus(EventBus):
             if subscription.active:
                 self._attachments.add(subscription)
 
+    @contextmanager
+    def withhold_handlers(self) -> Iterator[None]:
+        """Return a context in which a started bus publishes, but runs no handlers."""
+        self._attachments.is_withheld = True
+        try:
+            yield
+        finally:
+            self._attachments.is_withheld = False
+
     async def start(self) -> None:
         """See `EventBus.start`. A worker calls it without the service."""
         self._check_engine()
@@ -109,20 +119,20 @@ class LiveBus(EventBus):
     def publish_sync(self, event: Any, *extra: Any, **options: Any) -> list[SendResult]:
         """See `EventBus.publish_sync`."""
         if self._starter is not None:
-            start = self._starter.start_for_publish()
+            start = self._starter.start_for_publish(has_tx="tx" in options)
             if start is not None and "tx" not in options:
                 start.wait_sync()
         return super().publish_sync(event, *extra, **options)
 
     async def _start_for_publish(self, options: dict[str, Any]) -> None:
         if self._starter is not None:
-            start = self._starter.start_for_publish()
+            start = self._starter.start_for_publish(has_tx="tx" in options)
             # On SQLite, a start would wait for the write lock that the transaction holds.
             if start is not None and "tx" not in options:
                 await start.wait()
 
     def _needs_start(self, tx: Any) -> bool:
-        if tx is not NO_TX and self._starter is not None and self._starter.is_active:
+        if tx is not NO_TX and self._starter is not None and self._starter.is_responsible:
             return False  # the start was not forgotten
         return super()._needs_start(tx)
 

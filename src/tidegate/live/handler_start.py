@@ -4,6 +4,8 @@ Only a request tells a server from a script that imports the same application. S
 starts at the first request to an application that has `Live.channels`, or when any other request
 publishes. Under ASGI it runs in the server's event loop, which async handlers share with the
 application's connections. Under Flask it runs in the thread of a `Runtime`.
+
+A test client's request to a Flask application with ``testing`` set starts no handlers.
 """
 
 from __future__ import annotations
@@ -46,6 +48,12 @@ _ASGI_MODULES: Final = ("starlette.routing", "fastapi.routing", "litestar.routes
 class _Binding(Protocol):
     @property
     def service(self) -> LiveService: ...
+
+    def is_under_test(self) -> bool: ...
+
+    def close(self) -> None: ...
+
+    def replace_stopped_service(self) -> None: ...
 
     def get_runtime(self, *, for_clients: bool) -> Runtime[LiveService]: ...
 
@@ -126,8 +134,22 @@ class HandlerStarter:
         """Whether a request has started the service, or is starting it."""
         return self._start is not None and self._start.is_active
 
+    @property
+    def is_responsible(self) -> bool:
+        """Whether a request has started the service, or has left it stopped for a test."""
+        return self.is_active or self._binding.is_under_test()
+
     def start_in_flask(self, app: Any) -> Start | None:
         """Start for a request to a Flask application."""
+        if self._binding.is_under_test():
+            self._binding.replace_stopped_service()  # before the view gets its bus
+            return None
+        if self._binding.service.is_for_test:  # it runs without handlers
+            self._binding.close()
+            self._binding.replace_stopped_service()
+        return self._start_in_thread(app)
+
+    def _start_in_thread(self, app: Any) -> Start | None:
         if self.is_active:
             return self._start
         if not self._has_work() or self._is_running():
@@ -151,14 +173,16 @@ class HandlerStarter:
         self._start = Start(service, loop)
         return self._start
 
-    def start_for_publish(self) -> Start | None:
+    def start_for_publish(self, *, has_tx: bool) -> Start | None:
         """Start if the caller is a request."""
         if self.is_active:
             return self._start
         if not self._has_work() or self._is_running():
             return None
         if (app := _find_serving_flask_app()) is not None:
-            return self.start_in_flask(app)
+            if has_tx and self._binding.is_under_test():
+                return None  # the insert needs no started bus
+            return self._start_in_thread(app)
         loop = _find_serving_loop()
         return None if loop is None else self.start_in_loop(loop)
 
