@@ -17,6 +17,7 @@ django.setup()
 from ninja import Field, Schema
 from tidegate import Live, bind
 from tidegate.queries.errors import ResultError
+from tidegate.queries.serialization.plain import encode_plain
 from tidegate.queries.serialization.validation import encode_with_pydantic
 
 class Plain(Schema):
@@ -48,6 +49,9 @@ for schema in Validated, Resolved:
     with pytest.raises(ResultError, match=f"instances of {schema.__name__}.*Return rows or dicts"):
         encode(instance, page)
     assert encode(rows, page) == b'{"items":[{"password":"***"}]}'
+    holder = pydantic.create_model("Holder", user=schema).model_construct(user=rows["items"][0])
+    with pytest.raises(ResultError, match="unvalidated dict"):  # no resolver runs without a context
+        encode_plain(holder)
     assert encode(schema(password="given"), schema) == b'{"password":"***"}'
 
 page = pydantic.create_model("Page", __base__=Schema, items=list[Plain])
