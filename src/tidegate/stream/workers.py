@@ -116,8 +116,9 @@ def _list_holders(objects: tuple[object, ...]) -> list[Any]:
 
 
 def _is_shared(holder: Any, level: tuple[Any, ...], scope: Scope) -> bool:
-    if holder is scope.get("state"):
+    state = scope.get("state", {})
+    if holder is state:
         # A request gets a copy of the lifespan's state, and may add its own values to that copy.
-        originals = (other for other in level if type(other) is dict and other is not holder)
-        return any(original.keys() <= holder.keys() for original in originals)
+        originals = (other for other in level if type(other) is dict and other is not state)
+        return any(original.keys() <= state.keys() for original in originals)
     return holder is scope.get("app") or issubclass(type(holder), ModuleType)
