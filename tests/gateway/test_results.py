@@ -8,6 +8,7 @@ import httpx
 import msgspec
 import pytest
 from fastapi import FastAPI
+from pydantic import TypeAdapter
 
 from tidegate import Gateway, Namespace
 from tidegate.gateway import Fault, StreamState
@@ -64,6 +65,12 @@ def build_route(value):
         return value
 
     return route
+
+
+def test_a_pydantic_model_can_hold_presence():
+    page = PresencePage([Member("stream", "ann")], 1, 1)
+    adapter = TypeAdapter(PresencePage)
+    assert adapter.validate_json(adapter.dump_json(page)) == page
 
 
 def test_flask_encodes_presence():

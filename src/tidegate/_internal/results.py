@@ -12,8 +12,8 @@ if TYPE_CHECKING:
 def encodable[T: Struct](cls: type[T]) -> type[T]:
     """Declare a struct's fields as those of a dataclass too.
 
-    FastAPI, pydantic and Flask encode dataclasses, but no structs. The class keeps the struct's
-    methods, speed and encoding in msgspec. Pydantic evaluates its annotations, so import their
-    names at run time.
+    FastAPI, pydantic and Flask encode dataclasses, but no structs. Pydantic cannot create such an
+    instance, so prefer a plain dataclass. This is for a class that needs a struct's speed, or its
+    ``omit_defaults``. Pydantic evaluates the annotations, so import their names at run time.
     """
     return dataclass(cls, init=False, repr=False, eq=False, match_args=False)

@@ -6,6 +6,7 @@ effect. A store may lose data: running nodes detect that and write their state a
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, runtime_checkable
 from urllib.parse import quote, unquote
 
@@ -73,8 +74,8 @@ class NodeInfo(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     relay: bool = False
 
 
-@encodable
-class Member(msgspec.Struct, frozen=True, gc=False):
+@dataclass(frozen=True, slots=True)
+class Member:
     """A stream's id and its user, who is null for an anonymous stream."""
 
     id: str
@@ -99,8 +100,8 @@ class Membership(NamedTuple):
     member: Member
 
 
-@encodable
-class PresencePage(msgspec.Struct):
+@dataclass(slots=True)
+class PresencePage:
     """A page of members, the total streams and distinct users, and the next page's cursor."""
 
     members: list[Member]

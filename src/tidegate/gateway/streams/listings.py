@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
@@ -15,8 +16,8 @@ if TYPE_CHECKING:
     from tidegate.gateway.streams.registry import OpenStream
 
 
-@encodable
-class ChannelState(msgspec.Struct):
+@dataclass(slots=True)
+class ChannelState:
     """A channel's head and subscriber count."""
 
     channel: str
