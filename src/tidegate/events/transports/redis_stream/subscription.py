@@ -96,8 +96,10 @@ class RedisStreamSubscription(GroupSubscription):
         """Run ``register.lua``, and return the group's first start and the further streams."""
         store = self._store
         keys = [store.registry, store.stopped, *streams]
-        args = *self._record, store.config.start_id, int(must_proceed), *self._group_patterns
-        first_start, further = await store.run("register", keys, *args)
+        options = store.config.start_id, int(must_proceed)
+        first_start, further = await store.run(
+            "register", keys, *self._record, *options, *self._group_patterns
+        )
         return first_start, [stream.decode() for stream in further]
 
     def discover(self, streams: Iterable[str]) -> None:
