@@ -89,7 +89,8 @@ async def test_a_call_that_outlasts_the_outage_has_its_job_deleted(url):
                 await until(lambda: proxy.connections)
                 await asyncio.sleep(1)  # and its end
                 call.finish.set()
-                await asyncio.sleep(0.5)
+                await asyncio.sleep(1)
+                assert not stop.done()
             await stop
     assert await sql(url, "SELECT id FROM tidegate_outbox_job") == []
 
@@ -119,8 +120,7 @@ async def test_a_stop_waits_for_a_locked_server_that_has_no_connection_left(url,
 
 
 @postgres_only
-async def test_the_gateway_of_live_does_not_wait_again(url, monkeypatch):
-    monkeypatch.setattr("tidegate.gateway.cluster.coordinator._LEAVE_SECONDS", FOREVER)
+async def test_the_gateway_learns_of_the_outage_from_the_bus(url):
     app = Starlette()
     with behind_proxy(url) as (proxy, proxied):
         metadata = sa.MetaData()
@@ -131,4 +131,5 @@ async def test_the_gateway_of_live_does_not_wait_again(url, monkeypatch):
             node = live.gateway.node
             assert node.available
             proxy.silence()
-        assert not node.available
+            await live.bus.stop(FOREVER)
+            assert not node.available  # so its own stop does not wait again
