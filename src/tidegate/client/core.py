@@ -17,7 +17,13 @@ import msgspec
 
 from tidegate.client.chain import Chains
 from tidegate.client.cursor import Cursor, parse_epoch
-from tidegate.client.events import MalformedFrame, StreamEvent, parse_frame, plain_frame
+from tidegate.client.events import (
+    ChannelNames,
+    MalformedFrame,
+    StreamEvent,
+    parse_frame,
+    plain_frame,
+)
 from tidegate.client.reconnect import (
     DEFAULT_RETRY,
     Reconnect,
@@ -155,6 +161,7 @@ class StreamCore:
         # the server also needs the tail's length. A caller's own cursor replaces the tail.
         self._needs_tail = cursor is None
         self._chains = None if plain else Chains()
+        self._names = ChannelNames()
         self._failures = 0  # attempts since the last admission, for `max_attempts`
 
         # The current response. `_opened` resets these from its headers.
@@ -520,7 +527,7 @@ class StreamCore:
             return chains.take(event)
         except ChainBroken as broken:
             self._pending.clear()
-            self._wait(f"events of {broken.channel} are missing", None)
+            self._wait(f"events of {escape_text(broken.channel)} are missing", None)
             raise
 
     def _acknowledge(self) -> None:
@@ -535,7 +542,7 @@ class StreamCore:
         if self._plain:
             return plain_frame(frame, cursor)
         try:
-            return parse_frame(frame, cursor)
+            return self._names.restore(parse_frame(frame, cursor))
         except MalformedFrame as error:
             self._malformed += 1
             if self._malformed == 1:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
@@ -133,6 +133,42 @@ def _parse_position(envelope: dict[str, Any], id_: object) -> _PositionFields:
             )
         case _:
             return _PositionFields()  # not a Tidegate channel event, so the id has no known meaning
+
+
+class ChannelNames:
+    """Gives channels the names that the application gave them.
+
+    `Live` stores a channel such as ``room:café`` under a hash. Frames have that hash, and
+    ``stream_open`` lists the names.
+    """
+
+    def __init__(self) -> None:
+        self._names: dict[str, str] = {}
+
+    def restore(self, event: StreamEvent) -> StreamEvent:
+        """Return a frame with the application's names. Pass every frame, in order."""
+        is_control = event.id is None and isinstance(event.data, dict)
+        if is_control and event.type == "stream_open":
+            self._restore_opening(event.data)
+        name = self._names.get(event.channel or "")
+        if name is None:
+            return event
+        if is_control:
+            event.data["channel"] = name
+            return replace(event, channel=name)
+        return replace(event, channel=name, envelope={**event.envelope, "channel": name})
+
+    def _restore_opening(self, data: dict[str, Any]) -> None:
+        try:
+            self._names = msgspec.convert(data.pop("names", {}), dict[str, str])
+        except msgspec.ValidationError:
+            raise MalformedFrame("the names of stream_open are not strings") from None
+        for key in ("channels", "denied"):
+            by_channel = data.get(key)
+            if isinstance(by_channel, dict):
+                data[key] = {
+                    self._names.get(stored, stored): value for stored, value in by_channel.items()
+                }
 
 
 def plain_frame(frame: ServerSentEvent, cursor: Cursor | None) -> StreamEvent:

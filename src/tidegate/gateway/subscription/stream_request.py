@@ -19,6 +19,8 @@ class StreamRequest(msgspec.Struct, frozen=True, kw_only=True):
         max_queued: the backlog limit in live events.
         max_queued_bytes: the backlog limit in bytes.
         denied: error codes of the requested channels that were denied.
+        names: the application's name of each channel that is stored under another, for
+            ``stream_open``. Other frames are shared between streams, and keep the stored name.
         raw: send events without their envelopes.
         replay_only: end the stream once it has caught up.
     """
@@ -31,5 +33,6 @@ class StreamRequest(msgspec.Struct, frozen=True, kw_only=True):
     max_queued: int = 256
     max_queued_bytes: int = 2 * 1024 * 1024
     denied: Mapping[str, str] | None = None
+    names: Mapping[str, str] | None = None
     raw: bool = False
     replay_only: bool = False

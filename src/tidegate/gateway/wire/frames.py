@@ -191,9 +191,12 @@ def stream_open(
     node: str,
     channels: dict[str, dict[str, Any]],
     denied: Mapping[str, str],
+    names: Mapping[str, str] | None = None,
 ) -> ControlFrame:
     """Build a stream's first frame, with its id and each channel's start position."""
     data = {"streamId": stream_id, "node": node, "channels": channels, "denied": denied}
+    if names:
+        data["names"] = names
     return ControlFrame(STREAM_OPEN, data, now_ms, moves_cursor=True)
 
 
