@@ -5,8 +5,8 @@ import { gzipSync } from "node:zlib";
 import { build } from "esbuild";
 import { minify } from "terser";
 
-const MAX_CLIENT_BYTES = 10090;
-const MAX_BLOCKS_BYTES = 29250;
+const MAX_CLIENT_BYTES = 10390;
+const MAX_BLOCKS_BYTES = 30120;
 const { version } = JSON.parse(readFileSync("node_modules/uplot/package.json", "utf8"));
 const uplot = `uPlot ${version}\n\n${readFileSync("node_modules/uplot/LICENSE", "utf8")}`;
 const client = "Tidegate, Apache-2.0";

@@ -1,4 +1,5 @@
 // The merge of {% live %} blocks, for HTML from anywhere else, such as a live query.
+import { dom } from "./dom.js";
 import type { Block } from "./merge/blocks.js";
 import { watchEditors } from "./merge/edits.js";
 import { Drafts, RELEASE_CHECK_MS } from "./merge/forms.js";
@@ -32,13 +33,13 @@ export function patch(element: Element, html: string): Element[] {
   clearInterval(last?.timer);
 
   // An element of the same name, so that table rows and SVG are parsed as they would be in place.
-  const page = document.implementation.createHTMLDocument();
-  const source = page.createElementNS(element.namespaceURI, element.localName);
-  page.body.appendChild(source).innerHTML = html;
+  const page = dom(document).implementation.createHTMLDocument();
+  const source = dom(page).createElementNS(dom(element).namespaceURI, dom(element).localName);
+  dom(dom(page).body).appendChild(source).innerHTML = html;
 
-  const olds = last?.trees ?? readLiveTrees([...element.childNodes]);
-  const news = readTrees(source.childNodes);
-  const forms = [...document.querySelectorAll("form")].filter(
+  const olds = last?.trees ?? readLiveTrees([...dom(element).childNodes]);
+  const news = readTrees(dom(source).childNodes);
+  const forms = [...dom(document).querySelectorAll("form")].filter(
     (form) => contains(form, element) || contains(element, form),
   );
   const drafts = new Drafts(page, olds, forms);
@@ -55,7 +56,7 @@ export function patch(element: Element, html: string): Element[] {
   patched.set(element, state);
   if (drafts.staleBlocks.size) {
     state.timer = setInterval(() => {
-      if (!element.isConnected) clearInterval(state.timer);
+      if (!dom(element).isConnected) clearInterval(state.timer);
       else if (drafts.canRelease()) patch(element, html);
     }, RELEASE_CHECK_MS);
   }

@@ -1,5 +1,6 @@
 // One connection for all tabs. The tab that holds a Web Lock reads the union of all tabs' channels
 // and broadcasts each frame. Every tab tracks the cursor, so any of them can take over.
+
 import { Chain } from "./client/chain.js";
 import { Connection, checkChannels, MAX_PROXY_RETRIES } from "./client/connection.js";
 import { type TidegateError, wrapError } from "./client/errors.js";
@@ -7,6 +8,7 @@ import { readClaims } from "./client/login.js";
 import { connect, type Stream } from "./client/stream.js";
 import type { Options, Status, StreamEvent } from "./client/types.js";
 import { withTimeout } from "./client/waits.js";
+import { dom } from "./dom.js";
 
 export interface SharedOptions
   extends Omit<
@@ -26,7 +28,7 @@ export type SharedStream = Pick<Stream, "status" | "channels" | "setChannels" | 
 type Message = StreamEvent | string[] | "joined" | "reconnecting" | "ping" | "pong";
 
 /** Tabs with different versions use separate connections. */
-const PROTOCOL_VERSION = 3;
+const PROTOCOL_VERSION = 4;
 const MAX_STALL_MS = 9000;
 const TICKS_PER_STALL = 3;
 const LOCK_CHECK_MS = 100;
@@ -34,9 +36,10 @@ const LOCK_CHECK_MS = 100;
 const MISSING_NAME = /^(|undefined|null|NaN|false|\[object .*)$/;
 
 /** WebKit limits a lock's name to 1,024 characters. This matches the channels that fit in one. */
-const CHANNELS_OF_ENTRY = /\S.{0,800}(?= |$)/g;
+const CHANNELS_OF_ENTRY = /\S.{0,800}(?= |$)|\S+/g;
 
-const listChannels = (entry: string) => entry.split(" ").slice(2);
+const escapeChannel = (name: string) => name.replace(/[%\s]/g, encodeURIComponent);
+const listChannels = (entry: string) => entry.split(" ").slice(2).map(decodeURIComponent);
 const readSubject = (token: string | null) => readClaims(token)?.sub ?? undefined;
 
 /** Returns a short name for a group of tabs, however long its URL and its user's id are. */
@@ -51,8 +54,8 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
   const canShare = locks && globalThis.document && globalThis.crypto?.subtle;
   if (!canShare) return connect(url, { ...options, renewToken: undefined });
 
-  let channels = checkChannels(options.channels);
   const address = new URL(url, location.href);
+  let channels = checkChannels(options.channels, address);
   const chain = new Chain(options);
   const closing = new AbortController();
   /** Names the leader's lock and the broadcast channel. Empty until the user is known. */
@@ -128,7 +131,7 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
     const { signal } = registration;
     const released = new Promise((resolve) => signal.addEventListener("abort", resolve));
     const prefix = `${key} ${crypto.randomUUID()}`;
-    const parts = channels.join(" ").match(CHANNELS_OF_ENTRY);
+    const parts = channels.map(escapeChannel).join(" ").match(CHANNELS_OF_ENTRY);
     ownEntries = parts?.map((part) => `${prefix} ${part}`) ?? [prefix];
     let pending = ownEntries.length;
     const hold = () => {
@@ -148,7 +151,7 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
     const names = held.map(({ name = "" }) => name).filter((name) => name.startsWith(`${key} `));
     excluded = excluded.filter((name) => names.includes(name));
     entries = names.filter((name) => !excluded.includes(name));
-    const union = checkChannels(entries.flatMap(listChannels));
+    const union = checkChannels(entries.flatMap(listChannels), address);
     if (reconnect || `${union}` !== `${connection?.channels}`) connection?.setChannels(union);
   }
 
@@ -296,13 +299,13 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
   const ticker = setInterval(tick, stallMs / TICKS_PER_STALL);
   const { signal } = closing;
   // A frozen background tab cannot read for the others.
-  document.addEventListener("freeze", resign, { signal });
-  document.addEventListener("resume", () => key && requestLeadership(), { signal });
+  dom(document).addEventListener("freeze", resign, { signal });
+  dom(document).addEventListener("resume", () => key && requestLeadership(), { signal });
   addEventListener("pagehide", resign, { signal });
   addEventListener("pageshow", rejoin, { signal });
   // As in `Connection`, a visible page continues even if no pageshow has followed its pagehide.
-  const rejoinIfVisible = () => document.hidden || rejoin({ persisted: false });
-  document.addEventListener("visibilitychange", rejoinIfVisible, { signal });
+  const rejoinIfVisible = () => dom(document).hidden || rejoin({ persisted: false });
+  dom(document).addEventListener("visibilitychange", rejoinIfVisible, { signal });
   start().catch(fail);
 
   return {
@@ -314,7 +317,7 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
     },
     setChannels(next) {
       if (status === "closed") return;
-      channels = checkChannels(next);
+      channels = checkChannels(next, address);
       joined = joined.filter((name) => channels.includes(name));
       chain.retain(channels);
       if (key) register();

@@ -5,10 +5,10 @@ import { follow } from "./client.js";
 import { listGaps, simulate } from "./simulation.js";
 
 /** With 1,000 pages and instant loads, a round takes 10 s. This page's turn is at `place` of it. */
-async function start(t, { place = 0.5, loadMs = 0, serverMs, polls = false } = {}) {
+async function start(t, { place = 0.5, loadMs = 0, serverMs, polls = false, names } = {}) {
   const { server, wait } = simulate(t);
   Math.random.mock.mockImplementation(() => place);
-  Object.assign(server, { channels: ["a", "own"], audiences: { a: 1000 }, polls });
+  Object.assign(server, { channels: ["a", "own"], audiences: { a: 1000 }, polls, names });
   const loads = [];
   const follower = follow("http://127.0.0.1/live", {
     load() {
@@ -40,6 +40,7 @@ for (const [options, seconds] of [
   [{ loadMs: 500, serverMs: 9 }, 10],
   [{ loadMs: 500, serverMs: 0 }, 1],
   [{ polls: true }, 6],
+  [{ names: { a: "café" } }, 5],
 ]) {
   test(`with ${JSON.stringify(options)}, a change loads after ${seconds} s`, async (t) => {
     const { server, measure } = await start(t, options);

@@ -37,6 +37,8 @@ export function simulate(t) {
   const server = {
     channels: ["a"],
     denied: {},
+    /** The application's name of each hashed channel. */
+    names: undefined,
     recovered: true,
     headers: {},
     status: 0,
@@ -72,7 +74,8 @@ export function simulate(t) {
     const start = { position: "", recovered: resumes && server.recovered };
     const channels = Object.fromEntries(server.channels.map((name) => [name, start]));
     for (const entry of Object.entries(server.audiences)) server.announce(...entry);
-    write({ type: "stream_open", data: { channels, denied: server.denied, poll: server.polls } });
+    const { denied, names, polls } = server;
+    write({ type: "stream_open", data: { channels, denied, names, poll: polls } });
     missed.splice(0).forEach(write);
     for (const channel of resumes ? server.channels : []) {
       write({ type: "replay_complete", data: { channel } });

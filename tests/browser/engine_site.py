@@ -8,8 +8,10 @@ import jinja2
 import sqlalchemy as sa
 from fastapi import FastAPI, Request
 from fastapi.responses import HTMLResponse
+from fastapi.staticfiles import StaticFiles
 from fastapi.templating import Jinja2Templates
 
+from tests.support.manual import ROOT
 from tests.support.servers import serve_app
 from tidegate import Gateway, Live, bind
 from tidegate.runs import Runs
@@ -50,6 +52,12 @@ CLIENTS = {
         onEvent: ({ type, data }) => seen.push(type === "added" ? data : type),
         onError,
       })""",
+    "names": """connectShared("/live?channel=room:a %25é&channel=room:café", {
+        name: "user",
+        channels: query.getAll("channel"),
+        onEvent: ({ channel }) => seen.push(channel),
+        onError,
+      })""",
     "answer": """connect("/answer", {
         onEvent: ({ type, data }) => type === "message" && seen.push(data),
         onError,
@@ -67,6 +75,21 @@ TEMPLATES = {
         <input type="radio" name="state" value="closed" {{ "checked" if done }}>
         <input name="note" value="{{ row.upper() if done else row }}"></form></li>
         {% endfor %}</ul>{% endlive %}""",
+    "members": """<!doctype html><body>
+        {% macro fields() %}
+          {% for name in members %}<input type="hidden" name="{{ name }}">{% endfor %}
+        {% endmacro %}
+        {% for name in members %}<img name="{{ name }}">{% endfor %}
+        {% live url="/live" %}{% for row in rows|sort %}
+        <form id="row-{{ row }}" class="of-{{ rows|length }}" style="order: {{ rows|length }}">
+          {{ fields() }}<b>{{ row }}{{ rows|length }}</b><input name="note" id="note_{{ row }}">
+        </form>{% endfor %}{% endlive %}
+        <form>{{ fields() }}{% live url="/live" %}<b>{{ rows|length }}</b>{% endlive %}</form>""",
+    "count": """<!doctype html><script src="/npm/{{ request.query_params.htmx }}/dist/htmx.js">
+        </script><body>{% live url="/live" %}<p id="note">Welcome</p>
+        {% for name in ["text", "whole", "partial"] %}
+        <p><b id="{{ name }}" class="of-{{ rows|length }}">{{ rows|length }}</b></p>{% endfor %}
+        {% endlive %}""",
 }
 
 
@@ -75,6 +98,7 @@ class Site:
 
     def __init__(self, folder):
         self.rows = []
+        self.members = []
         self.runs_url = f"sqlite:///{folder}/runs.db?shared=true"
         self.url = None
         self._folder = folder
@@ -144,7 +168,11 @@ class Site:
 
         @app.get("/blocks/{name}")
         def show_block(request: Request, name: str):
-            return templates.TemplateResponse(request, name, {"rows": list(self.rows)})
+            context = {"rows": list(self.rows), "members": self.members}
+            return templates.TemplateResponse(request, name, context)
+
+        app.post("/partial")(lambda html: HTMLResponse(html))
+        app.mount("/npm", StaticFiles(directory=ROOT / "tests/interop/node_modules"))
 
         app.get("/rows")(lambda: list(self.rows))
         app.get("/clients/{name}")(lambda name: HTMLResponse(SCRIPT % CLIENTS[name]))

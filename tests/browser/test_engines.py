@@ -155,6 +155,58 @@ async def test_a_shared_stream_works_without_subtle_crypto(tab, site):
     await tab.expect("window.seen", "a")
 
 
+async def test_tabs_share_channels_whose_names_have_any_text(tab, site):
+    names = ["room:a %é", "room:café"]
+    first, second = (f"names?{urlencode({'channel': name})}" for name in names)
+    await open_client(tab, site, first)
+    other = await tab.open_tab(f"{site.url}/clients/{second}")
+    try:
+        await other.expect("stream.status", "open")
+        for name in names:
+            site.add("a", channel=name)
+        await other.expect("seen", names[1:])
+        await tab.expect("seen", names[:1])
+    finally:
+        await other.close()
+
+
+async def test_a_block_updates_whatever_its_fields_and_images_are_named(tab, site):
+    site.members = await tab.evaluate("""(() => {
+        const names = new Set();
+        for (const node of [document.createElement("form"), document]) {
+          for (const name in node) names.add(name);
+        }
+        return [...names];
+    })()""")
+    select = "Document.prototype.querySelectorAll.bind(document)"
+    texts = f"[...{select}('b')].map((b) => b.textContent)"
+    site.add("b", "c")
+    await tab.open(f"{site.url}/blocks/members")
+    await tab.expect(f"{select}('[data-tidegate-status=live]').length", 1)
+    await tab.evaluate("note_b.value = 'Milk'")
+    site.rows.remove("c")
+    site.add("a", "d")
+    await tab.expect(texts, ["a3", "b3", "d3", "3"])
+    assert await tab.evaluate("note_b.value") == "Milk"
+
+
+@pytest.mark.parametrize("htmx", ["htmx2", "htmx.org"])
+async def test_a_late_out_of_band_swap_is_corrected(tab, site, htmx):
+    site.add("a", "b")
+    await tab.open(f"{site.url}/blocks/count?htmx={htmx}")
+    await tab.expect(IS_LIVE)
+    html = """<b id="text" hx-swap-oob="innerHTML">1</b>
+        <b id="whole" hx-swap-oob="true" class="of-1">1</b>
+        <hx-partial hx-target="#partial" hx-swap="innerHTML">1</hx-partial>
+        <p id="note" hx-swap-oob="innerHTML">Thanks</p>"""
+    path = f"/partial?{urlencode({'html': html})}"
+    await tab.evaluate(f"htmx.ajax('POST', '{path}', {{ swap: 'none' }})")
+    await tab.expect("note.textContent", "Thanks")
+    counts = "[...document.querySelectorAll('b')].map((b) => `${b.textContent} ${b.className}`)"
+    await tab.expect(counts, ["2 of-2"] * 3)
+    assert await tab.evaluate("note.textContent") == "Thanks"
+
+
 async def test_a_block_keeps_a_half_typed_form(tab, site):
     heading = "document.querySelector('h1').textContent"
     await tab.open(f"{site.url}/blocks/form")

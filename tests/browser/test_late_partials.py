@@ -94,6 +94,38 @@ async def test_what_is_no_version_of_the_page_stays(desk, page, target, style, h
     assert await page.text_content("#row-1") == shown
 
 
+@pytest.mark.parametrize(
+    ("htmx", "style", "row", "count"),
+    [
+        (2, "delete swap:10ms", "", "innerHTML"),
+        (2, "afterend", '<li id="row-9">New</li>', "outerHTML"),
+        (4, "afterend", '<li id="row-9">New</li>', "innerHTML"),
+        htmx_desk.in_full_runs(4, "delete swap:10ms", "", "innerHTML"),
+        htmx_desk.in_full_runs(2, "outerHTML", "", "innerHTML"),
+        htmx_desk.in_full_runs(4, "afterend", '<li id="row-9">New</li>', "outerHTML"),
+    ],
+)
+async def test_an_out_of_band_count_is_corrected_beside_a_row(desk, htmx, style, row, count):
+    await open_likes(desk, htmx)
+    html = f'{row}<p id="next" hx-swap-oob="{count}">Page 1</p>'
+    await desk.page.evaluate("""() => new MutationObserver(() => {
+        window.wasLate ||= next.textContent === "Page 1";
+    }).observe(document.body, { childList: true, subtree: true })""")
+    await swap(desk, "#row-1", style, html, by="POST")
+    await desk.page.wait_for_function("window.wasLate")
+    await desk.shows("Page 2", selector="#next")
+
+
+async def test_an_out_of_band_pager_keeps_its_page(desk, page):
+    await desk.open("more")
+    pager = '<li id="more" hx-swap-oob="innerHTML"><a href="?page=3">More</a></li>'
+    await swap(desk, "#row-3", "afterend", f'<li id="row-9"><b>yew</b></li>{pager}', by="POST")
+    await expect(page.locator(".htmx-settling")).to_have_count(0)
+    await refresh(desk)
+    assert await page.get_attribute("#more a", "href") == "?page=3"
+    assert "Added rows do not update" in desk.take_warning()
+
+
 async def test_the_button_that_loads_more_keeps_its_page(desk, page):
     await open_likes(desk)
     html = '<p id="next">Page 3</p><aside>Loaded</aside>'

@@ -4,6 +4,7 @@
 // itself, such as a theme. A query string is ignored once it has changed in two consecutive
 // responses, or has returned to an earlier value. So a ?v= that each worker chooses at its start
 // can cause a reload, but not an endless series.
+import { dom } from "../dom.js";
 import { findBlocks, isInBlock } from "../merge/blocks.js";
 import { stripQuery } from "./swaps.js";
 
@@ -23,7 +24,7 @@ function listAssets(page: Document): Assets {
   const blocks = findBlocks(page);
   const assets: Assets = new Map();
   const selector = "link[rel~=stylesheet][href], script[src]:not([data-tidegate], [async])";
-  for (const element of page.querySelectorAll<HTMLScriptElement & HTMLLinkElement>(selector)) {
+  for (const element of dom(page).querySelectorAll<HTMLScriptElement & HTMLLinkElement>(selector)) {
     const isInjected = page === document && element.async;
     const dependsOnData = blocks.some((block) => isInBlock(block, element));
     if (!dependsOnData && !isInjected && !element.closest("noscript")) {

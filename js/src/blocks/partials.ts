@@ -2,6 +2,7 @@
 // the difference between two responses, so it would leave that version in the page. This module
 // records what a partial has brought in the place of a list or an editor, so that refreshes correct it.
 
+import { dom } from "../dom.js";
 import { type Block, findBlocks, isInBlock } from "../merge/blocks.js";
 import { getKey } from "../merge/identity.js";
 import { noteLoaded } from "../merge/loaded.js";
@@ -22,12 +23,12 @@ export function listShownTrees(target: Element): Tree[] {
 /** A swap has replaced the baseline's `rows` by `list`. Refreshes restore and correct them. */
 export function noteReloadedList(rows: Tree[], list?: Element): void {
   for (const row of rows) row.reloaded = true;
-  if (rows.length) noteLoaded(readTrees(list?.childNodes ?? []));
+  if (rows.length) noteLoaded(readTrees(dom(list)?.childNodes ?? []));
 }
 
 /** Records the rows of `list` for `removeUnsentRows`. */
 export function noteLoadedRows(list?: Element): void {
-  loadedRows = walk(readTrees(list?.children ?? []))
+  loadedRows = walk(readTrees(dom(list)?.children ?? []))
     .filter((tree) => getKey(tree) && isItem(tree))
     .map(({ source }) => source as Element);
 }
@@ -42,8 +43,8 @@ export function forgetLoadedRows(): void {
  */
 export function removeUnsentRows(blocks: Block[], isKept: (row: Node) => boolean): void {
   for (const row of loadedRows) {
-    const isUpdated = blocks.some((block) => isInBlock(block, row)) && !row.closest(IGNORED);
-    if (isUpdated && !isKept(row)) row.remove();
+    const isUpdated = blocks.some((block) => isInBlock(block, row)) && !dom(row).closest(IGNORED);
+    if (isUpdated && !isKept(row)) dom(row).remove();
   }
   forgetLoadedRows();
 }
@@ -57,6 +58,6 @@ export function watchClosingEditors(): void {
   onAfterSwap((request) => {
     const editor = editors.get(request);
     const row = editor && findAgain(editor);
-    if (row) noteLoaded(readTrees(row === editor ? row.childNodes : [row]));
+    if (row) noteLoaded(readTrees(row === editor ? dom(row).childNodes : [row]));
   });
 }

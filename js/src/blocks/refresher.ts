@@ -1,6 +1,7 @@
 // Decides when a page is refreshed, and reports whether it is live.
 
 import { createLoader, type Loader } from "../client/loader.js";
+import { dom } from "../dom.js";
 import { type Block, findBlocks, hasSplitBlock, isLive } from "../merge/blocks.js";
 import { isCovered } from "./baseline.js";
 import type { FetchOptions } from "./fetching.js";
@@ -47,7 +48,7 @@ interface Load {
   fetched?: Fetched;
 }
 
-const root = document.documentElement;
+const root = dom(document).documentElement;
 
 export class Refresher {
   #live: LivePage;
@@ -94,7 +95,7 @@ export class Refresher {
       confirmVisit: (confirmed) => this.#confirmVisit(confirmed),
     });
     // The user may have logged in or out in another tab.
-    document.addEventListener("visibilitychange", () => this.#checkAccess());
+    dom(document).addEventListener("visibilitychange", () => this.#checkAccess());
     this.sync(visit);
   }
 
@@ -111,7 +112,7 @@ export class Refresher {
     this.#verdict = SAME_RELEASE;
     this.#hasSplitBlock = false;
     this.#signatures.deniedRoutes.clear();
-    root.removeAttribute(STOPPED);
+    dom(root).removeAttribute(STOPPED);
     clearTimeout(this.#timer);
     if (this.#signatures.describeChannels() !== subscriptions.followed) {
       subscriptions.openAll();
@@ -129,7 +130,7 @@ export class Refresher {
 
   /** Requests the page and its denied routes again, unless the tab is hidden. */
   #checkAccess(): void {
-    if (document.hidden || !(this.#rechecks.isChecking || this.#isLive())) return;
+    if (dom(document).hidden || !(this.#rechecks.isChecking || this.#isLive())) return;
     this.#accessCheckedAt = Date.now();
     this.#signatures.deniedRoutes.clear();
     this.#subscriptions.forgetClosed();
@@ -155,10 +156,10 @@ export class Refresher {
     const isRetrying = this.#hasFailedLoad || this.#isCached || state === "reconnecting";
     const hasStuckBlock =
       hasOutdatedBlock || this.#signatures.hasDeniedBlock() || this.#hasUnreachableBlock();
-    if (root.hasAttribute(STOPPED) || hasStuckBlock) root.setAttribute(STATUS, "stopped");
-    else if (isRetrying) root.setAttribute(STATUS, "reconnecting");
-    else if (this.#isPaused || !this.#isLive()) root.removeAttribute(STATUS);
-    else if (state === "open") root.setAttribute(STATUS, "live");
+    if (dom(root).hasAttribute(STOPPED) || hasStuckBlock) dom(root).setAttribute(STATUS, "stopped");
+    else if (isRetrying) dom(root).setAttribute(STATUS, "reconnecting");
+    else if (this.#isPaused || !this.#isLive()) dom(root).removeAttribute(STATUS);
+    else if (state === "open") dom(root).setAttribute(STATUS, "live");
   }
 
   #requestLoad(isSideEffect = false): void {
@@ -228,7 +229,7 @@ export class Refresher {
     const changesBlocks = page !== null && !isAllWithheld;
     if (
       changesBlocks &&
-      !document.dispatchEvent(new Event("tidegate:before-refresh", { cancelable }))
+      !dom(document).dispatchEvent(new Event("tidegate:before-refresh", { cancelable }))
     ) {
       this.#timer = setTimeout(() => this.#offer(fetched, cancelable), POSTPONE_MS);
     } else {
@@ -285,9 +286,9 @@ export class Refresher {
   }
 
   #markStopped(isStopped: boolean): void {
-    const wasAnnounced = this.#rechecks.isChecking && root.hasAttribute(STOPPED);
-    root.toggleAttribute(STOPPED, isStopped);
+    const wasAnnounced = this.#rechecks.isChecking && dom(root).hasAttribute(STOPPED);
+    dom(root).toggleAttribute(STOPPED, isStopped);
     this.#showStatus();
-    if (isStopped && !wasAnnounced) document.dispatchEvent(new Event("tidegate:stop"));
+    if (isStopped && !wasAnnounced) dom(document).dispatchEvent(new Event("tidegate:stop"));
   }
 }

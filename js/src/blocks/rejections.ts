@@ -7,6 +7,7 @@
 // A form that a partial without the tag has changed is held if it shows other values than before.
 
 import { crc32 } from "../client/checksum.js";
+import { dom } from "../dom.js";
 import { type Block, getSpan, isInBlock } from "../merge/blocks.js";
 import { hasNewFields } from "../merge/editors.js";
 import {
@@ -38,7 +39,7 @@ export function watchRejections(listener: () => void): void {
 
 /** `blocks` come from a POST or a partial, and `submitted` has their checksums. */
 export function protectRejectedForms(blocks: Block[], submitted: Set<number>): void {
-  const forms = [...document.querySelectorAll("form")].filter((form) =>
+  const forms = [...dom(document).querySelectorAll("form")].filter((form) =>
     blocks.some((block) => isInBlock(block, form) || contains(form, block.start)),
   );
   const scores = forms.map((form) => rateForm(form, submitted));
@@ -55,8 +56,8 @@ export function protectRejectedForms(blocks: Block[], submitted: Set<number>): v
  */
 export function protectSwappedForms(block: Block, trees: Tree[], added: Element[]): void {
   const controls = added
-    .flatMap((element) => [element, ...element.querySelectorAll("[name]")] as Control[])
-    .filter((control) => control.form && control.name && isInBlock(block, control));
+    .flatMap((element) => [element, ...dom(element).querySelectorAll("[name]")] as Control[])
+    .filter((control) => dom(control).form && control.name && isInBlock(block, control));
   if (!controls.length) return;
   const known = new Set(walk(trees).map(({ live }) => live));
   const swapped = new Set<unknown>(controls.filter((control) => !known.has(control)));
@@ -73,14 +74,16 @@ export function protectSwappedForms(block: Block, trees: Tree[], added: Element[
     if (!parts.some(({ live }) => swapped.has(live))) return;
     // A form can enclose a list. An editor in that list is held on its own.
     if (
-      added.some((element) => contains(form, element.parentNode) && hasNewFields(element, [tree]))
+      added.some(
+        (element) => contains(form, dom(element).parentNode) && hasNewFields(element, [tree]),
+      )
     )
       return;
     // The source of a held form is the newest response, but those of its controls are not.
     const original = renderings.get(old)?.original ?? parts.map(({ source }) => source as Control);
     const fields = listFields(form).filter((field) => swapped.has(field));
     const isChanged = listChanged(fields, original, listControls(form)).length > 0;
-    if (!isChanged && !form.querySelector(ERRORS) && !mayBeRejected(old)) return;
+    if (!isChanged && !dom(form).querySelector(ERRORS) && !mayBeRejected(old)) return;
     noteSwappedForm(form, old, original);
     postedForms.set(form, "swap");
     onHold();
@@ -100,8 +103,8 @@ function rateForm(form: HTMLFormElement, submitted: Set<number>): number {
   const cleared = texts.filter(({ value }) => !value);
   const isKept = echoed.length > cleared.length || echoed.some(({ type }) => type === "textarea");
   // Unlike URL, a link accepts any text.
-  const target = document.createElement("a");
-  target.href = form.getAttribute("hx-post") ?? form.getAttribute("action") ?? "";
+  const target = dom(document).createElement("a");
+  target.href = dom(form).getAttribute("hx-post") ?? dom(form).getAttribute("action") ?? "";
   const isTarget = isSubmitted(target.pathname);
   const mayHaveSent = isTarget || target.pathname === location.pathname;
   if (!isKept || !mayHaveSent) return 0;

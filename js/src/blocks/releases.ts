@@ -2,6 +2,7 @@
 // this page's styles and scripts. The page then reloads, if that loses nothing. Otherwise it goes
 // on updating the blocks whose own source is unchanged.
 
+import { dom } from "../dom.js";
 import { type Block, findBlocks, isLive } from "../merge/blocks.js";
 import { isEdited } from "../merge/edits.js";
 import { groupBy } from "../merge/tree.js";
@@ -117,21 +118,21 @@ export function watchReleases(): (page: Document) => Verdict {
   /** The address of the last response. Other pages have other assets. */
   let address = getAddress();
   /** A body in which the user has typed, or that a POST has sent. A Turbo visit replaces it. */
-  let busyBody = findBlocks(document).every(isFromPage) ? null : document.body;
+  let busyBody = findBlocks(document).every(isFromPage) ? null : dom(document).body;
   /** Set if a listener has cancelled `tidegate:outdated`, or the storage is full. */
   let isReloadPrevented = false;
-  const root = document.documentElement;
+  const root = dom(document).documentElement;
   for (const type of ["beforeinput", "input"]) {
-    document.addEventListener(type, () => (busyBody = document.body), true);
+    dom(document).addEventListener(type, () => (busyBody = dom(document).body), true);
   }
 
   function wouldLoseWork(): boolean {
-    const media = [...document.querySelectorAll<HTMLMediaElement>("audio, video")];
-    const forms = [...document.querySelectorAll("form")];
+    const media = [...dom(document).querySelectorAll<HTMLMediaElement>("audio, video")];
+    const forms = [...dom(document).querySelectorAll("form")];
     // Typing in an editor's frame, or starting an embedded video, leaves the focus there.
-    const isFrameInUse = document.activeElement?.localName === "iframe";
+    const isFrameInUse = dom(dom(document).activeElement)?.localName === "iframe";
     const isPlaying = media.some(({ paused }) => !paused);
-    return busyBody === document.body || isFrameInUse || isPlaying || forms.some(isEdited);
+    return busyBody === dom(document).body || isFrameInUse || isPlaying || forms.some(isEdited);
   }
 
   function canReload(): boolean {
@@ -159,20 +160,20 @@ export function watchReleases(): (page: Document) => Verdict {
     const fetched = findBlocks(page);
     // A page without access, or a proxy's page, tells nothing about the release.
     if (!fetched.some(isLive)) return SAME_RELEASE;
-    const isOutdated = root.hasAttribute(OUTDATED);
+    const isOutdated = dom(root).hasAttribute(OUTDATED);
     if (address !== getAddress() && !isOutdated) assets.accept(page);
     address = getAddress();
     const release = hasOtherBlocks(shown, fetched) ? "other" : assets.compare(page, isOutdated);
     if (release === "same") {
       assets.accept(page);
-      root.removeAttribute(OUTDATED);
+      dom(root).removeAttribute(OUTDATED);
       return SAME_RELEASE;
     }
     if (release === "other") {
       if (!isOutdated) {
-        root.setAttribute(OUTDATED, "");
+        dom(root).setAttribute(OUTDATED, "");
         const event = new Event("tidegate:outdated", { cancelable: true });
-        isReloadPrevented = !document.dispatchEvent(event);
+        isReloadPrevented = !dom(document).dispatchEvent(event);
       }
       setTimeout(reload, RELOAD_DELAY_MS);
     }

@@ -1,4 +1,5 @@
 // Tells what a response to a refresh means for the page.
+import { dom } from "../dom.js";
 import { type Block, findBlocks } from "../merge/blocks.js";
 import type { PageResponse } from "./fetching.js";
 
@@ -44,5 +45,5 @@ export function classifyResponse(
 /** Whether a search's URL has sent a whole page. Some views send only the rows for it. */
 export function isWholePage({ page }: Fetched, shown: Block[]): boolean {
   const tags = (page ? findBlocks(page) : []).map(({ tag }) => tag);
-  return tags.length > 0 && (!!page?.doctype || shown.every(({ tag }) => tags.includes(tag)));
+  return tags.length > 0 && (!!dom(page)?.doctype || shown.every(({ tag }) => tags.includes(tag)));
 }

@@ -1,6 +1,7 @@
 // Handles what the application loads into a block itself. A row that the server sends too must show
 // once. Other rows and lazily loaded panels never update, so they cause warnings.
 
+import { dom } from "../dom.js";
 import { type Block, findBlocks, isInBlock, listContent } from "../merge/blocks.js";
 import { LOADS_ITSELF, readHtmx } from "../merge/editors.js";
 import { getKey } from "../merge/identity.js";
@@ -21,7 +22,7 @@ import { warnOnce } from "./warnings.js";
 /** Equal for the rows of one loop, but not for a footer or a placeholder that a script adds. */
 function describeRow(row: Tree): string {
   const keyPrefix = getKey(row).replace(/[=_-].*/, "");
-  return `${getKind(row)} ${keyPrefix} ${(row.source as Element).firstElementChild?.localName}`;
+  return `${getKind(row)} ${keyPrefix} ${dom(dom(row.source as Element).firstElementChild)?.localName}`;
 }
 
 export const isRow = (tree: Tree) =>
@@ -34,16 +35,21 @@ export const isRow = (tree: Tree) =>
 export function warnAboutForeignRows(trees: Tree[]): void {
   for (const siblings of [trees, ...walk(trees).map(({ children }) => children)]) {
     // The next rows can take the place of a last row that has loaded them.
-    const replaced = siblings.filter((tree) => isTag(tree) && !tree.live?.isConnected);
-    const rows = siblings.filter((tree) => isRow(tree) && tree.live?.isConnected);
-    const shown = rows[0]?.live?.parentElement;
-    const sent = rows[0]?.source.parentElement;
-    if (!shown || !sent || shown.childElementCount + replaced.length <= sent.childElementCount)
+    const replaced = siblings.filter((tree) => isTag(tree) && !dom(tree.live)?.isConnected);
+    const rows = siblings.filter((tree) => isRow(tree) && dom(tree.live)?.isConnected);
+    const shown = dom(rows[0]?.live)?.parentElement;
+    const sent = dom(rows[0]?.source)?.parentElement;
+    if (
+      !shown ||
+      !sent ||
+      dom(shown).childElementCount + replaced.length <= dom(sent).childElementCount
+    )
       continue;
     const looks = rows.map(describeRow);
-    const countRows = ({ children }: Element) =>
-      readTrees(children).filter((row) => !isIgnored(row) && looks.includes(describeRow(row)))
-        .length;
+    const countRows = (list: Element) =>
+      readTrees(dom(list).children).filter(
+        (row) => !isIgnored(row) && looks.includes(describeRow(row)),
+      ).length;
     if (countRows(shown) > countRows(sent)) {
       warnOnce(
         `Added rows do not update. Put the list's length into the address, or POST with hx-swap="none".`,
@@ -64,9 +70,9 @@ export function gatherRows(block: Block, news: Tree[], blocks: Block[]): void {
   const parent = end.parentNode as Element;
   const ids = new Set(news.map(getId));
   // If the block shows an id already, another element with that id is not the server's row.
-  for (const node of listContent(block)) ids.delete((node as Element).id);
-  for (const row of [...parent.children]) {
-    const isSent = row.id && ids.has(row.id) && !namesakes.has(row);
+  for (const node of listContent(block)) ids.delete(dom(node as Element).id);
+  for (const row of [...dom(parent).children]) {
+    const isSent = dom(row).id && ids.has(dom(row).id) && !namesakes.has(row);
     const isStray = isSent && !blocks.some((other) => isInBlock(other, row));
     if (isStray) move(parent, row, end);
   }
@@ -101,27 +107,27 @@ const FIRST_ID = /^\D*$|(^\D*|[-_])0*[01]\D*$/;
  * such copies from `elements`. Any other repeated id is the page's own business, as in a carousel.
  */
 export function removeCopies(trees: Tree[], elements: Element[], isFromGet?: boolean): void {
-  const candidates = elements.filter(({ id }) => id);
+  const candidates = elements.filter((element) => dom(element).id);
   if (!candidates.length) return;
   const owned = new Set(walk(trees).map(({ live }) => live as Element | undefined));
   const treesById = groupBy(walk(trees), getId);
   for (const copy of candidates) {
-    const [tree, namesake] = treesById.get(copy.id) ?? [];
+    const [tree, namesake] = treesById.get(dom(copy).id) ?? [];
     const original = tree?.live as Element;
     // An id that the server itself repeats identifies no row.
-    if (namesake || owned.has(copy) || !original?.isConnected) continue;
+    if (namesake || owned.has(copy) || !dom(original)?.isConnected) continue;
     // Elsewhere, as in a modal or another block, a partial can show the same record on purpose.
-    if (original.parentNode !== copy.parentNode) continue;
+    if (dom(original).parentNode !== dom(copy).parentNode) continue;
     const separates = (block: Block) => isInBlock(block, copy) && !isInBlock(block, original);
     if (findBlocks(document).some(separates)) continue;
     // A POST returns one row, whose text may be older. "Load more" returns other records.
-    const isRepeat = (row: Element) => !owned.has(row) && row.id && treesById.has(row.id);
-    const repeats = [...(copy.parentNode as Element).children].filter(isRepeat);
-    const mayBePage = isFromGet || repeats.length > 1 || FIRST_ID.test(copy.id);
+    const isRepeat = (row: Element) => !owned.has(row) && dom(row).id && treesById.has(dom(row).id);
+    const repeats = [...dom(dom(copy).parentNode as Element).children].filter(isRepeat);
+    const mayBePage = isFromGet || repeats.length > 1 || FIRST_ID.test(dom(copy).id);
     const hasOtherText = readText(readTrees([copy])[0] as Tree) !== readText(tree as Tree);
     if (hasOtherText && mayBePage) namesakes.add(copy);
     const isCopy = newRows.has(original) && !namesakes.has(copy);
-    if (isCopy && !copy.matches(`${IGNORED}, ${IN_USE}`)) copy.remove();
+    if (isCopy && !dom(copy).matches(`${IGNORED}, ${IN_USE}`)) dom(copy).remove();
   }
 }
 

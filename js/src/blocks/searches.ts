@@ -5,6 +5,7 @@
 // repeat an action. So only a typed search is followed. `classify` has the rules, which are final:
 // answer any further case with a warning or a documented attribute.
 
+import { dom } from "../dom.js";
 import { type Block, findBlocks, isInBlock, listContent } from "../merge/blocks.js";
 import { hasNewFields } from "../merge/editors.js";
 import { type Control, listControls } from "../merge/edits.js";
@@ -108,7 +109,7 @@ function isInRow(sender: Element, siblings: Tree[], blocks: Block[]): boolean {
   const hasTwin = siblings.some((other) => other !== tree && describe(other) === describe(tree));
   // A menu, a table's header and the frame around a block have items that are no records.
   const isLayout =
-    sender.closest("nav, thead") || blocks.some(({ start }) => contains(tree.source, start));
+    dom(sender).closest("nav, thead") || blocks.some(({ start }) => contains(tree.source, start));
   return hasTwin || (isItem(tree) && !isLayout) || isInRow(sender, tree.children, blocks);
 }
 
@@ -120,7 +121,7 @@ function hasTextInput(sender: Element): boolean {
 /** Returns nothing for a swap that concerns no block, or only one of its rows. */
 function readSwap(target: Element, detail: SwapDetail): Swap | undefined {
   const { ctx, requestConfig } = detail;
-  const sender = ctx?.sourceElement ?? requestConfig?.elt ?? document.body;
+  const sender = ctx?.sourceElement ?? requestConfig?.elt ?? dom(document).body;
   const blocks = findBlocks(document).filter((block) => measureShare(block, target));
   const filled = blocks.filter((block) => measureShare(block, target) >= MIN_LIST_SHARE);
   // The results of a search are the list, even if they are few.
@@ -132,11 +133,12 @@ function readSwap(target: Element, detail: SwapDetail): Swap | undefined {
   const url = (ctx?.response?.raw?.url ?? detail.xhr?.responseURL) as string;
   const outer = blocks.find((block) => !block.nested && isInBlock(block, target));
   const baseline = replacesSender && outer ? findLastTrees(outer) : undefined;
-  const siblings = (target.parentNode as ParentNode).children;
+  const siblings = dom(dom(target).parentNode as ParentNode).children;
   const position = [...siblings].indexOf(target);
   // If another swap has removed the sender during the request, it may have been in a row.
   const isOutsideRows =
-    sender.isConnected && !isInRow(sender, readTrees(document.body.children), blocks);
+    dom(sender).isConnected &&
+    !isInRow(sender, readTrees(dom(dom(document).body).children), blocks);
   return {
     sender,
     isTyped: hasTextInput(sender) && isOutsideRows,
@@ -145,7 +147,7 @@ function readSwap(target: Element, detail: SwapDetail): Swap | undefined {
     target,
     // The position is the last resort, because a swap can add siblings.
     findContent: () => findAgain(target) ?? siblings[position],
-    children: [...target.children],
+    children: [...dom(target).children],
     rows: listShownTrees(target).filter(isItem),
     hasList: hasResults || (sender !== target && filled.some(isFromPage)),
     baseline,
@@ -156,7 +158,7 @@ function readSwap(target: Element, detail: SwapDetail): Swap | undefined {
 /** Call it after the swap. The first rule that applies decides. */
 function classify(swap: Swap): Effect {
   const { sender, isTyped, url, address, target, children, hasList, baseline, wasEditor } = swap;
-  const hasOnlyAdded = children.length && children.every((child) => child.isConnected);
+  const hasOnlyAdded = children.length && children.every((child) => dom(child).isConnected);
   if (hasOnlyAdded) return "none";
   if (address !== getAddress()) return "address";
   if (isTyped && url && stripQuery(url) === stripQuery(address)) return "search";
@@ -167,7 +169,7 @@ function classify(swap: Swap): Effect {
   if (wasEditor || (baseline && hasNewFields(swap.findContent(), baseline))) return "none";
 
   // A POST from a form or a button is an action, and a list that requests itself is reloading.
-  const isSearchByPost = isTyped && sender.isConnected && sender.matches("input");
+  const isSearchByPost = isTyped && dom(sender).isConnected && dom(sender).matches("input");
   const isFilter = url ? sender !== target : isSearchByPost;
   if (isFilter) return "undo";
   return isSearching() ? "keep" : "none";
@@ -187,7 +189,8 @@ function noteSwap(swap: Swap): boolean {
   if (effect === "address") search = undefined;
   if (effect === "search") {
     // One URL cannot hold the searches of two lists.
-    const isSecondList = isSearching() && url !== address && search?.list?.id !== list?.id;
+    const isSecondList =
+      isSearching() && url !== address && dom(search?.list)?.id !== dom(list)?.id;
     if (isSecondList) abandonSearch();
     search = { url: url as string, address, list };
   }

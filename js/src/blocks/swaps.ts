@@ -1,6 +1,7 @@
 // Notices when the application or its libraries change the document's blocks: in a Turbo visit,
 // an htmx swap, or any other way.
 
+import { dom } from "../dom.js";
 import { type Block, findBlocks, findWholeBlocks } from "../merge/blocks.js";
 import { getKind, pairElements } from "../merge/pairing.js";
 import { isElement, isTag, readText, readTrees, type Tree } from "../merge/tree.js";
@@ -55,9 +56,10 @@ export function watchSwaps(onSwap: () => void): () => void {
     lost = wasLost.filter((entry) => !restoreMarkers(entry));
     const isRestored = lost.length < wasLost.length;
     const hasMoved = address !== getAddress();
-    lost = lost.filter(({ parent }) => parent?.isConnected && !hasMoved);
+    lost = lost.filter(({ parent }) => dom(parent)?.isConnected && !hasMoved);
     const known = new Set(seen.map(({ block }) => block.start));
-    const isNew = ({ start, end }: Block) => !known.has(start) && start.parentNode?.contains(end);
+    const isNew = ({ start, end }: Block) =>
+      !known.has(start) && dom(start.parentNode)?.contains(end);
     if (!gone.length && !isRestored && !hasMoved && !blocks.some(isNew)) return;
     remember();
     onSwap();
@@ -65,7 +67,7 @@ export function watchSwaps(onSwap: () => void): () => void {
 
   reviveMarkers();
   remember();
-  document.addEventListener("htmx:beforeHistorySave", backUpMarkers);
+  dom(document).addEventListener("htmx:beforeHistorySave", backUpMarkers);
   watchVersions(onSwap);
   setInterval(() => {
     if (address !== getAddress()) check();
@@ -98,7 +100,7 @@ export function watchSwaps(onSwap: () => void): () => void {
 function backUpMarkers(): void {
   for (const block of findBlocks(document)) {
     for (const marker of [findComment(block) ?? [], block.start, block.end].flat()) {
-      const backup = document.createElement("template");
+      const backup = dom(document).createElement("template");
       backup.dataset.tidegate = marker.data;
       marker.after(backup);
     }
@@ -108,32 +110,34 @@ function backUpMarkers(): void {
 function reviveMarkers(): void {
   // Nested blocks can end with two equal markers in a row.
   const revived = new Set<Comment>();
-  for (const backup of document.querySelectorAll<HTMLElement>("template[data-tidegate]")) {
-    const data = backup.dataset.tidegate;
-    const before = backup.previousSibling;
+  for (const backup of dom(document).querySelectorAll<HTMLElement>("template[data-tidegate]")) {
+    const data = dom(backup).dataset.tidegate;
+    const before = dom(backup).previousSibling;
     const hasSurvived = before instanceof Comment && before.data === data && !revived.has(before);
     const marker = hasSurvived ? before : new Comment(data);
     revived.add(marker);
-    backup.replaceWith(...(hasSurvived ? [] : [marker]));
+    dom(backup).replaceWith(...(hasSurvived ? [] : [marker]));
   }
 }
 
 /** Puts the markers back around the rows of a partial that lacks the tag. */
 function restoreMarkers({ block, parent, comment }: Seen): boolean {
   const trees = findLastTrees(block);
-  const container = parent?.isConnected ? parent : document.getElementById(parent?.id ?? "");
-  if (!trees || !container || container === document.body) return false;
-  const content = readTrees(container.childNodes);
+  const container = dom(parent)?.isConnected
+    ? parent
+    : dom(document).getElementById(dom(parent)?.id ?? "");
+  if (!trees || !container || container === dom(document).body) return false;
+  const content = readTrees(dom(container).childNodes);
   const before = trees.filter(isTag);
   const after = content.filter(isTag);
   const kinds = new Set(before.map(getKind));
   const isRow = (tree: Tree) =>
     /^(li|tr)$/.test(tree.name) || (tree.attributes.has("class") && kinds.has(getKind(tree)));
   const isText = !before.length && !after.length && content.some(readText);
-  const isEmptyList = !after.length && container.matches("ul, ol, tbody");
+  const isEmptyList = !after.length && dom(container).matches("ul, ol, tbody");
   if (!isText && !isEmptyList && !after.some(isRow) && !pairElements(before, after).size)
     return false;
-  container.prepend(...(comment ? [comment] : []), block.start);
-  container.append(block.end);
+  dom(container).prepend(...(comment ? [comment] : []), block.start);
+  dom(container).append(block.end);
   return true;
 }

@@ -1,5 +1,6 @@
 // Updates the document's blocks from a new response.
 
+import { dom } from "../dom.js";
 import {
   type Block,
   findBlocks,
@@ -62,7 +63,7 @@ export function updateBlocks(
   const drafts = new Drafts(
     page,
     blocks.flatMap((block) => findLastTrees(block) ?? []),
-    document.querySelectorAll("form"),
+    dom(document).querySelectorAll("form"),
   );
   const hasAccess = (block: Block) => {
     const source = sources.get(block);
@@ -103,7 +104,7 @@ export function updateBlocks(
     const addedBefore = changes.added.length; // by the updates of other blocks
     const shown = morph(getSpan(block), olds, news, changes, hasAccess(block) ? guard : undefined);
     noteNewRows(olds, changes.added.slice(addedBefore));
-    removeCopies(shown, [...(start.parentNode as Element).querySelectorAll("[id]")]);
+    removeCopies(shown, [...dom(start.parentNode as Element).querySelectorAll("[id]")]);
     warnAboutLazyPanels(shown);
     // The server's copy does not describe a block in which changes wait.
     setBaseline(block, shown, drafts.staleBlocks.has(block) ? undefined : source);
@@ -159,7 +160,7 @@ function pairByRows(blocks: Block[], fetched: Block[]): [Block, Block | undefine
     listAncestors(first.start).findIndex((ancestor) => contains(ancestor, second.start)) - 1;
   const readRows = (all: Block[]) => {
     const rows = all.map(({ start }) => listAncestors(start)[depth] ?? start);
-    const isLoop = rows.every((row) => row.parentNode === rows[0]?.parentNode);
+    const isLoop = rows.every((row) => dom(row).parentNode === dom(rows[0])?.parentNode);
     const trees = isLoop && depth > 0 ? readTrees(new Set(rows)) : [];
     const content = new Set(all.flatMap(listContent));
     for (const tree of walk(trees)) {

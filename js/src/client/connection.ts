@@ -1,3 +1,4 @@
+import { dom } from "../dom.js";
 import { askForBurstHeartbeats, readAhead } from "./bursts.js";
 import { RESYNC } from "./chain.js";
 import { Decoder, type ServerSentEvent } from "./decoder.js";
@@ -5,6 +6,7 @@ import { TidegateError, wrapError } from "./errors.js";
 import { FULL_CLIENT } from "./features.js";
 import { blameNavigation, noteResponse, watchLeaving } from "./leaving.js";
 import { describeLogin } from "./login.js";
+import { restoreName, takeNames } from "./names.js";
 import { fetchStream, RedirectGuard } from "./redirects.js";
 import type { ResultText } from "./results.js";
 import type { EarlyRetry } from "./retries.js";
@@ -17,8 +19,11 @@ import { backoff, sleep, withTimeout } from "./waits.js";
 export interface ConnectionOptions extends Options {
   /** Called when a request opens, unless it has the previous login and channels, and no gap. */
   onRestart?: (sameChannels: boolean) => void;
-  /** Called before that, with each large audience's size by channel. The request updates the map. */
-  onAudiences?: (sizes: Map<string, number>) => void;
+  /**
+   * Called before that, with each large audience's size, and the application's names. Both are by
+   * stored channel. The request updates the sizes.
+   */
+  onAudiences?: (sizes: Map<string, number>, names: Map<string, string>) => void;
   /** Whether to ask for polls if a proxy holds the stream back. */
   avoidsBuffering?: boolean;
   /** Asks for the differences between a query's results, and applies them. */
@@ -138,7 +143,7 @@ export class Connection {
     this.#token = options.token;
     this.cursor = options.lastEventId ?? "";
     const inUrl = this.#url.searchParams.getAll("channel");
-    const given = checkChannels(options.channels ?? []);
+    const given = checkChannels(options.channels ?? [], this.#url);
     if (options.channels || inUrl.length) this.setChannels([...inUrl, ...given]);
     if (options.sync) {
       options.sync.reconnect = () => {
@@ -151,7 +156,7 @@ export class Connection {
 
   setChannels(channels: string | readonly string[]): void {
     if (!FULL_CLIENT) return;
-    this.channels = checkChannels(channels);
+    this.channels = checkChannels(channels, this.#url);
     this.#resting = false;
     this.#interrupt.abort();
     if (this.status === "open") this.#setStatus("connecting");
@@ -236,7 +241,7 @@ export class Connection {
     };
     const onVisibility = () => {
       if (this.#caughtUp) this.#holdOrRest();
-      else if ((this.#resting || this.#frozen) && !document.hidden) {
+      else if ((this.#resting || this.#frozen) && !dom(document).hidden) {
         this.#resting = this.#frozen = false;
         this.#interrupt.abort();
       }
@@ -244,9 +249,9 @@ export class Connection {
     watchLeaving(signal);
     globalThis.addEventListener?.("pagehide", setFrozen(true), { signal });
     globalThis.addEventListener?.("pageshow", setFrozen(false), { signal });
-    document.addEventListener("freeze", setFrozen(true), { signal });
-    document.addEventListener("resume", setFrozen(false), { signal });
-    document.addEventListener("visibilitychange", onVisibility, { signal });
+    dom(document).addEventListener("freeze", setFrozen(true), { signal });
+    dom(document).addEventListener("resume", setFrozen(false), { signal });
+    dom(document).addEventListener("visibilitychange", onVisibility, { signal });
   }
 
   /** Keeps the current request open if it gets a slot, and otherwise ends it as a poll. */
@@ -303,6 +308,8 @@ export class Connection {
       const reader = readAhead(response.body).getReader();
       const decoder = new Decoder(this.cursor);
       const audiences = new Map<string, number>();
+      /** The application's names of the channels that are stored under a hash. */
+      let names = new Map<string, string>();
       decoder.onComment = (text) => {
         if (text === "push") this.#isWsgi = true;
         const [, size, channel] = /^audience (\d{1,9}) (.+)/.exec(text) ?? [];
@@ -335,7 +342,9 @@ export class Connection {
           }
           if (FULL_CLIENT && frame.id === undefined && this.#options.sync?.consume(frame)) continue;
           const { type, data } = frame;
+          if (FULL_CLIENT) restoreName(frame, names);
           if (FULL_CLIENT && type === "stream_open") {
+            names = takeNames(frame, this.channels);
             const denied = Object.keys(data.denied ?? {}).filter(
               (name) => data.denied[name] === "access_denied",
             );
@@ -367,7 +376,7 @@ export class Connection {
           const starts = isControl && type === "stream_open" ? data.channels : undefined;
           if (starts) {
             this.#polled = data.poll === true;
-            this.#options.onAudiences?.(audiences);
+            this.#options.onAudiences?.(audiences, names);
           }
           this.#opened(starts);
           yield frame;
@@ -584,11 +593,12 @@ export class Connection {
   }
 }
 
-/** Returns the names sorted and without duplicates. */
-export function checkChannels(channels: string | readonly string[]): string[] {
+/** Returns the names sorted and without duplicates. An application's own route takes any text. */
+export function checkChannels(channels: string | readonly string[], url: URL): string[] {
   const names = typeof channels === "string" ? [channels] : [...channels];
-  const isInvalid = (name: string) => !/^(?!\.\.?$)[\w.~:@+=|-]{1,200}$/.test(name);
-  const invalid = names.find(isInvalid);
+  const isGateway = url.pathname.endsWith("/v1/stream");
+  const pattern = isGateway ? /^(?!\.\.?$)[\w.~:@+=|-]{1,200}$/ : /./s;
+  const invalid = names.find((name) => !pattern.test(name));
   if (invalid !== undefined) {
     throw new TypeError(`Invalid channel "${invalid}". Use 1 to 200 of A-Z a-z 0-9 ._~:@-+=|`);
   }

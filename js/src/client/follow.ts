@@ -206,6 +206,7 @@ export function watchChanges(
   /** The audiences of the current request and of the one before, and when the former opened. */
   let audiences = new Map<string, number>();
   let earlier = audiences;
+  let names = new Map<string, string>();
   let openedAt = 0;
   /** By channel, the position up to which every change has been noticed. */
   const positions = new Map<string | undefined, unknown>();
@@ -214,7 +215,8 @@ export function watchChanges(
   /** Returns the size of a channel's audience, or without one the largest. */
   function findAudience(channel?: string): number {
     const known = [...audiences, ...(Date.now() - openedAt < RECONNECT_MS ? earlier : [])];
-    return Math.max(0, ...known.map(([name, size]) => (!channel || name === channel ? size : 0)));
+    const isMeant = (stored: string) => !channel || (names.get(stored) ?? stored) === channel;
+    return Math.max(0, ...known.map(([stored, size]) => (isMeant(stored) ? size : 0)));
   }
 
   function invalidate(audience = 0, isSideEffect = false): void {
@@ -228,7 +230,8 @@ export function watchChanges(
   const connectionOptions: ConnectionOptions = {
     ...DEFAULTS,
     ...options,
-    onAudiences(sizes) {
+    onAudiences(sizes, given) {
+      names = given;
       [earlier, audiences, openedAt] = [audiences, sizes, Date.now()];
     },
     onRestart(sameChannels) {

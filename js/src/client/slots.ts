@@ -2,6 +2,8 @@
 // stays open only while it holds a slot, which is a Web Lock. The others poll, so ordinary requests
 // always get through.
 
+import { dom } from "../dom.js";
+
 const VISIBLE_SLOTS = 4;
 const HIDDEN_SLOTS = 1;
 const MULTIPLEXED_VISIBLE_SLOTS = 56;
@@ -14,7 +16,7 @@ export async function claimSlot(
   signal: AbortSignal,
 ): Promise<boolean> {
   if (keepOpen || !globalThis.document) return true;
-  const { hidden } = document;
+  const { hidden } = dom(document);
   const multiplexed = isMultiplexed(origin);
   if (hidden && keepOpen === false && !multiplexed) return false;
   let slots = hidden ? HIDDEN_SLOTS : VISIBLE_SLOTS;
@@ -54,7 +56,7 @@ export function isSlotFree(url: URL, keepOpen: boolean | undefined): Promise<boo
 
 /** Returns the milliseconds between two polls: about `ms`, or more in a hidden tab. */
 export function choosePollDelay(ms: number, keepOpen: boolean | undefined): number {
-  const saves = globalThis.document?.hidden && !keepOpen && ms > 0;
+  const saves = dom(globalThis.document)?.hidden && !keepOpen && ms > 0;
   return Math.max(ms, saves ? 10_000 : 0) * (0.8 + 0.4 * Math.random());
 }
 

@@ -1,4 +1,5 @@
 // Writes the attributes that the server has changed, and leaves the others as scripts set them.
+import { dom } from "../dom.js";
 import type { Tree } from "./tree.js";
 
 /** Returns the names of the attributes that changed. */
@@ -9,20 +10,21 @@ export function updateAttributes(element: Element, old: Tree, next: Tree): strin
   for (const name of names) {
     const before = old.attributes.get(name);
     const after = next.attributes.get(name);
-    const current = element.getAttribute(name) ?? undefined;
+    const current = dom(element).getAttribute(name) ?? undefined;
     if (name === "class" && current !== before) updateClasses(element, before, after);
     else if (name === "style") updateStyle(element as HTMLElement, before, after);
-    else if (after === undefined) element.removeAttribute(name);
+    else if (after === undefined) dom(element).removeAttribute(name);
     else if (current !== after) {
       // Unlike setAttribute, this accepts names such as @click.
-      const attribute = (next.source as Element).getAttributeNode(name) as Attr;
-      element.setAttributeNode(attribute.cloneNode() as Attr);
+      const attribute = dom(next.source as Element).getAttributeNode(name) as Attr;
+      dom(element).setAttributeNode(attribute.cloneNode() as Attr);
     }
   }
   return names;
 }
 
-function updateClasses({ classList }: Element, before = "", after = ""): void {
+function updateClasses(element: Element, before = "", after = ""): void {
+  const { classList } = dom(element);
   const old: string[] = before.match(/\S+/g) ?? [];
   const next: string[] = after.match(/\S+/g) ?? [];
   for (const name of old ?? []) if (!next?.includes(name)) classList.remove(name);
@@ -31,21 +33,21 @@ function updateClasses({ classList }: Element, before = "", after = ""): void {
 
 function updateStyle(element: HTMLElement, before = "", after = ""): void {
   const parse = (text: string) => {
-    const { style } = document.createElement("div");
+    const { style } = dom(document).createElement("div");
     style.cssText = text;
     return style;
   };
   const old = parse(before);
   const next = parse(after);
-  if (element.style.cssText === old.cssText) element.style.cssText = after;
+  if (dom(element).style.cssText === old.cssText) dom(element).style.cssText = after;
   for (const name of new Set([...old, ...next])) {
     const value = next.getPropertyValue(name);
     const priority = next.getPropertyPriority(name);
     if (value !== old.getPropertyValue(name) || priority !== old.getPropertyPriority(name)) {
-      element.style.setProperty(name, value, priority);
+      dom(element).style.setProperty(name, value, priority);
     }
   }
-  if (!element.getAttribute("style")) element.removeAttribute("style");
+  if (!dom(element).getAttribute("style")) dom(element).removeAttribute("style");
 }
 
 /**

@@ -1,5 +1,6 @@
 // Finds the nodes of the page that stand for the server's, after scripts may have changed,
 // added, wrapped, cloned or removed some.
+import { dom } from "../dom.js";
 import { compareClues, getClues, getKey, getType, outweighs } from "./identity.js";
 import { loadedTrees } from "./loaded.js";
 import { isItem, pairElements } from "./pairing.js";
@@ -19,7 +20,7 @@ import {
 
 /** Whether the tree's node is still in the page, or in a template. */
 export function isBound(tree: Tree, parent: Node): tree is Tree & { live: ChildNode } {
-  return !!tree.live && (tree.live.isConnected || tree.live.parentNode === parent);
+  return !!tree.live && (dom(tree.live).isConnected || dom(tree.live).parentNode === parent);
 }
 
 /**
@@ -31,7 +32,8 @@ export function bind(trees: Tree[], parent: Node, nodes: Node[], owned: Set<Node
   if (unbound.length) {
     const free = nodes.filter((node) => !owned.has(node));
     const assign = (tree: Tree, node: ChildNode) => {
-      for (const part of walk(tree.children)) if (!part.live?.isConnected) part.live = undefined;
+      for (const part of walk(tree.children))
+        if (!dom(part.live)?.isConnected) part.live = undefined;
       owned.add(node);
       tree.live = node;
     };
@@ -49,15 +51,15 @@ export function bind(trees: Tree[], parent: Node, nodes: Node[], owned: Set<Node
   for (const tree of trees) {
     if (!tree.children.length || !isBound(tree, parent) || isIgnored(tree)) continue;
     const content = getContent(tree.live);
-    bind(tree.children, content, [...content.childNodes], owned);
+    bind(tree.children, content, [...dom(content).childNodes], owned);
   }
 }
 
 /** Returns those of `nodes` that are where `tree` belongs among `trees`, and stand for no other. */
 export function listGap(tree: Tree, trees: Tree[], nodes: Node[], owned: Set<Node>): ChildNode[] {
-  const parent = nodes[0]?.parentNode;
+  const parent = dom(nodes[0])?.parentNode;
   const earlier = trees.slice(0, trees.indexOf(tree));
-  const previous = earlier.filter(({ live }) => live?.parentNode === parent).at(-1);
+  const previous = earlier.filter(({ live }) => dom(live)?.parentNode === parent).at(-1);
   const rest = nodes.slice(nodes.indexOf(previous?.live as Node) + 1) as ChildNode[];
   const end = rest.findIndex((node) => owned.has(node) && node !== tree.live);
   return end < 0 ? rest : rest.slice(0, end);
@@ -103,7 +105,7 @@ function bindElements(
   }
   // Modals and menus are often moved to the end of the body.
   for (const tree of left) {
-    const moved = document.getElementById(tree.attributes.get("id") ?? "");
+    const moved = dom(document).getElementById(tree.attributes.get("id") ?? "");
     const [copy] = moved && !owned.has(moved) ? readTrees([moved]) : [];
     if (copy?.name === tree.name && rate(tree, copy) >= 2) take(tree, copy);
   }
@@ -161,7 +163,7 @@ function bindTexts(trees: Tree[], parent: Node, nodes: Node[], owned: Set<Node>)
       if (!isTag(tree) && !isBound(tree, parent)) {
         for (let index = start; nodes[index] && !owned.has(nodes[index] as Node); index++) {
           const node = nodes[index] as ChildNode;
-          if (node.nodeName !== tree.name) continue;
+          if (dom(node).nodeName !== tree.name) continue;
           const [copy] = readTrees([node]) as [Tree];
           const isEdited = !exact && tree.name === "#text" && !readText(tree) === !readText(copy);
           if (!isEdited && serialize(copy) !== serialize(tree)) continue;

@@ -1,6 +1,7 @@
 // The blocks of the {% live %} tag. They are marked by comments, which are valid anywhere:
 // <!--tidegate TAG CHANNEL SIGNATURE every=SECONDS--> ... <!--/tidegate-->
 // A Jinja block has the URL of a route for its CHANNEL, and the word "route" for its SIGNATURE.
+import { dom } from "../dom.js";
 import type { Span } from "./morph.js";
 import { contains, listSiblings } from "./tree.js";
 
@@ -20,7 +21,7 @@ export interface Block {
 export function findBlocks(page: Document): Block[] {
   const blocks: Block[] = [];
   const starts: Comment[] = [];
-  const walker = page.createTreeWalker(page, NodeFilter.SHOW_COMMENT);
+  const walker = dom(page).createTreeWalker(page, NodeFilter.SHOW_COMMENT);
   while (walker.nextNode()) {
     const comment = walker.currentNode as Comment;
     if (comment.data.startsWith("tidegate ")) starts.push(comment);
@@ -40,7 +41,7 @@ export function findWholeBlocks(page: Document): Block[] {
   // The parser puts the end marker into a <tbody> that it implied, or an element left open.
   for (const { start, end } of blocks) {
     const parent = start.parentNode as Node;
-    while (end.parentNode !== parent && contains(parent, end)) end.parentElement?.after(end);
+    while (end.parentNode !== parent && contains(parent, end)) dom(end.parentElement)?.after(end);
   }
   return blocks
     .filter(({ start, end }) => start.parentNode === end.parentNode)
@@ -74,5 +75,5 @@ export function isInBlock({ start, end }: Block, node: Node): boolean {
 }
 
 function isBefore(first: Node, second: Node): boolean {
-  return !!(first.compareDocumentPosition(second) & Node.DOCUMENT_POSITION_FOLLOWING);
+  return !!(dom(first).compareDocumentPosition(second) & Node.DOCUMENT_POSITION_FOLLOWING);
 }

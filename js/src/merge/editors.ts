@@ -5,6 +5,7 @@
 // An editor is an element whose whole content was replaced, and which has named fields that neither
 // the old nor the new response has. Without the first condition, an appended reply box would freeze
 // its row. An editor needs no <form>, and often lacks the id or the tag of its row.
+import { dom } from "../dom.js";
 import { listGap } from "./binding.js";
 import { getKey } from "./identity.js";
 import { isItem } from "./pairing.js";
@@ -36,7 +37,7 @@ function listFieldNames(trees: Tree[]): string[] {
 
 /** Whether `node` is in the page, and is or has a field that none of `versions` has. */
 export function hasNewFields(node: Node | undefined, versions: Tree[]): boolean {
-  const names = node?.isConnected ? listFieldNames(readTrees([node])) : [];
+  const names = node && dom(node).isConnected ? listFieldNames(readTrees([node])) : [];
   const sent = names.length ? listFieldNames(versions) : [];
   return names.some((name) => !sent.includes(name));
 }
@@ -45,7 +46,7 @@ export function hasNewFields(node: Node | undefined, versions: Tree[]): boolean 
 function isList(old: Tree): boolean {
   // A field's id can have a number too, as in "id_address1".
   const isShownRow = (row: Tree) =>
-    isItem(row) && getKey(row) && !row.attributes.has("name") && row.live?.isConnected;
+    isItem(row) && getKey(row) && !row.attributes.has("name") && dom(row.live)?.isConnected;
   return !isItem(old) && walk(old.children).some(isShownRow);
 }
 
@@ -59,7 +60,7 @@ export function findEditors(olds: Tree[], news: Tree[], nodes: Node[], owned: Se
   const added = news.filter(({ previous }) => !previous);
   return olds.flatMap((old) => {
     const next = successors.get(old);
-    const node = old.live?.isConnected ? old.live : undefined;
+    const node = dom(old.live)?.isConnected ? old.live : undefined;
     // A lazy panel can load a form, although the user has opened nothing.
     const isLazy = LOADS_ITSELF.test(readHtmx(old, "hx-trigger"));
     if (old.swapped && !isLazy && !isList(old)) {
@@ -73,6 +74,6 @@ export function findEditors(olds: Tree[], news: Tree[], nodes: Node[], owned: Se
       }
     }
     if (!node || !old.children.length) return [];
-    return findEditors(old.children, next?.children ?? [], [...node.childNodes], owned);
+    return findEditors(old.children, next?.children ?? [], [...dom(node).childNodes], owned);
   });
 }

@@ -5,6 +5,7 @@
 // has no name, or shares its name with others and has its row's key as its value. "Select all" is a
 // box beside those, in a table's header or footer or with a name like select_all. Boxes are options
 // of a multiple-choice field instead if the server has ticked one, or if their ids count from 0.
+import { dom } from "../dom.js";
 import { getClues } from "./identity.js";
 import { readTrees, type Tree } from "./tree.js";
 
@@ -24,7 +25,7 @@ export const ERRORS = ".errorlist, .is-invalid, [aria-invalid=true]";
 
 export function mayBeRejected(form: HTMLFormElement): boolean {
   const kind = postedForms.get(form);
-  return kind === "bystander" ? !!form.querySelector(ERRORS) : !!kind;
+  return kind === "bystander" ? !!dom(form).querySelector(ERRORS) : !!kind;
 }
 
 /**
@@ -33,7 +34,7 @@ export function mayBeRejected(form: HTMLFormElement): boolean {
  */
 export function isAccepted(form: HTMLFormElement, newest: HTMLFormElement): boolean {
   const describeMessages = (parent: Element) =>
-    `${parent.querySelectorAll(ERRORS).length} ${parent.textContent?.match(/\S+/g)}`;
+    `${dom(parent).querySelectorAll(ERRORS).length} ${dom(parent).textContent?.match(/\S+/g)}`;
   const values = describeValues(newest);
   const hasValues =
     values === describeValues(form, readDefault) ||
@@ -47,7 +48,7 @@ export function watchEditors(): void {
     if (editor.isContentEditable && !originals.has(editor))
       originals.set(editor, readValue(editor));
   };
-  document.addEventListener("beforeinput", remember, true);
+  dom(document).addEventListener("beforeinput", remember, true);
 }
 
 /** Call it when a form takes the server's HTML again. */
@@ -57,9 +58,7 @@ export function forgetEdits(form: HTMLFormElement): void {
 }
 
 export function listControls(form: HTMLFormElement): Control[] {
-  // A field named "elements" would hide the property.
-  const elements = Reflect.get(HTMLFormElement.prototype, "elements", form);
-  return [...elements, ...form.querySelectorAll("[contenteditable]")] as Control[];
+  return [...dom(form).elements, ...dom(form).querySelectorAll("[contenteditable]")] as Control[];
 }
 
 export function isEdited(form: HTMLFormElement): boolean {
@@ -108,7 +107,7 @@ function isSelection(group: Control[], form: Element): boolean {
   if (isField || group.some((control) => control.defaultChecked)) return false;
   const [item, wrapper] = ["li, tr, article", "div, p"]
     .map((selector) => box.closest(selector))
-    .map((row) => (row?.contains(second) ? null : row));
+    .map((row) => (dom(row)?.contains(second) ? null : row));
   // A lone checkbox with the value 1 is a flag, unless its row has that key elsewhere too.
   if (second === form ? item && value !== "1" : item || /\d/.test(value)) return true;
   const clues = getClues(readTrees([item ?? wrapper ?? box])[0] as Tree).values();
@@ -126,8 +125,8 @@ function readValue(field: Control): string {
 /** Resets a copy, because the browser derives some defaults, as for a slider or a <select>. */
 export function readDefault(field: Control): string {
   if (!field.form) return originals.get(field) ?? readValue(field);
-  const form = document.createElement("form");
-  const copy = form.appendChild(field.cloneNode(true) as Control);
-  HTMLFormElement.prototype.reset.call(form);
+  const form = dom(document).createElement("form");
+  const copy = dom(form).appendChild(field.cloneNode(true) as Control);
+  dom(form).reset();
   return readValue(copy);
 }

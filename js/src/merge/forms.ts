@@ -1,6 +1,7 @@
 // Once the user has edited a form, it submits what it would have submitted without refreshes.
 // This module decides when a form or an editor is held and released. holding.ts keeps the changes
 // away from it.
+import { dom } from "../dom.js";
 import type { Block } from "./blocks.js";
 import { type Editor, hasNewFields } from "./editors.js";
 import {
@@ -60,10 +61,10 @@ export class Drafts {
       attributes.get("name")?.endsWith("-TOTAL_FORMS"),
     );
     for (const { live, swapped } of walk(baselines)) {
-      if (swapped) (live as Element | undefined)?.removeAttribute(STALE);
+      if (swapped) dom(live as Element | undefined)?.removeAttribute(STALE);
     }
     for (const form of forms) {
-      form.removeAttribute(STALE);
+      dom(form).removeAttribute(STALE);
       if (this.#isEdited(form)) {
         const pinned = new Set([form, ...listControls(form)].flatMap(listAncestors));
         this.#drafts.set(form, { form, pinned });
@@ -119,8 +120,9 @@ export class Drafts {
       else {
         const found = contains(form, block.start)
           ? source.start.parentElement
-          : ((next?.source as Element) ?? this.#page.getElementById(form.getAttribute("id") ?? ""));
-        draft.newest ??= found?.closest("form");
+          : ((next?.source as Element) ??
+            dom(this.#page).getElementById(dom(form).getAttribute("id") ?? ""));
+        draft.newest ??= dom(found)?.closest("form");
       }
       const isStored = shown.has(form) && noteRendering(form, this.#page, next?.source);
       // What the user has typed since an accepted POST is an ordinary draft.
@@ -150,16 +152,16 @@ export class Drafts {
 
   /** Call it after all blocks are updated. `updated` holds their nodes. */
   finish(updated: Set<Node>): void {
-    for (const form of this.#stale.keys()) form.setAttribute(STALE, "");
+    for (const form of this.#stale.keys()) dom(form).setAttribute(STALE, "");
     // While rows move, two can briefly have the same radio group, so that one loses its choice.
     // The others are not assigned, for the reason that `trackInput` gives.
-    for (const radio of document.querySelectorAll<Control>("[type=radio][checked]")) {
+    for (const radio of dom(document).querySelectorAll<Control>("[type=radio][checked]")) {
       if (radio.form && updated.has(radio) && !this.isPinned(radio.form)) radio.checked ||= true;
     }
     for (const { form, newest } of this.#drafts.values()) {
       for (const control of listControls(form)) {
         if (!TOKEN_FIELD.test(control.name) || !updated.has(control)) continue;
-        const tokens = [...(newest ?? this.#page).querySelectorAll<Control>("[type=hidden]")];
+        const tokens = [...dom(newest ?? this.#page).querySelectorAll<Control>("[type=hidden]")];
         control.value = (tokens.find(({ name }) => name === control.name) ?? control).value;
       }
     }
@@ -184,7 +186,9 @@ export class Drafts {
 }
 
 function hasSelection(node: Node | undefined): boolean {
-  return node instanceof Element && !!node.querySelector("[type=checkbox]:checked:not([checked])");
+  return (
+    node instanceof Element && !!dom(node).querySelector("[type=checkbox]:checked:not([checked])")
+  );
 }
 
 function isSaved({ form, newest }: FormDraft): boolean {
@@ -203,7 +207,7 @@ function holdDraft(draft: FormDraft, block: Block, olds: Tree[], news: Tree[]): 
   const enclosesBlock = contains(form, block.start);
   const isWhole = mayBeRejected(form);
   if (isWhole && enclosesBlock) {
-    const parts: unknown[] = [...listFields(form), ...form.querySelectorAll(ERRORS)];
+    const parts: unknown[] = [...listFields(form), ...dom(form).querySelectorAll(ERRORS)];
     if (walk(olds).some(({ live }) => parts.includes(live))) return olds.map(freeze);
   }
   const swapped = postedForms.get(form) === "swap" && walk(olds).find(({ live }) => live === form);

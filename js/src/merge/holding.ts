@@ -1,5 +1,6 @@
 // Rewrites a new response so that it leaves an edited form's controls as they are. The result
 // becomes the baseline, so a later refresh finds the changes that were held back.
+import { dom } from "../dom.js";
 import type { Control } from "./edits.js";
 import { describeControls, getKey } from "./identity.js";
 import { getKind, isItem } from "./pairing.js";
@@ -40,7 +41,7 @@ export function holdForm(
     const { name, attributes, children, source } = tree;
     for (const child of children) mark(child, inside || isForm(tree));
     const isOwned = attributes.has("form")
-      ? attributes.get("form") === form.getAttribute("id")
+      ? attributes.get("form") === dom(form).getAttribute("id")
       : inside || (newest && (source as Control).form === newest);
     const isPart = (CONTROL.test(name) && isOwned) || pinned.has((tree.previous ?? tree).live);
     if (isPart || children.some((child) => parts.has(child))) parts.add(tree);

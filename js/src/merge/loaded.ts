@@ -1,4 +1,5 @@
 // Records what a swap has brought, so that the next update can correct it.
+import { dom } from "../dom.js";
 import { isElement, type Tree } from "./tree.js";
 
 /** The nodes that a swap has brought, as it brought them. Each node's next update removes it. */
@@ -29,7 +30,7 @@ export function noteLoaded(trees: Tree[], response?: string): void {
     !response || text.split(ESCAPED).every((word) => words.has(word));
   const note = (tree: Tree): void => {
     const { source, attributes, children } = tree;
-    if (isElement(source) && source.matches(TYPED)) return;
+    if (isElement(source) && dom(source).matches(TYPED)) return;
     const classes = attributes.get("class");
     if (classes) attributes.set("class", classes.split(" ").filter(isSent).join(" "));
     const texts = [tree.value, ...[...attributes].filter(([name]) => !COPIED.test(name)).flat()];
@@ -48,7 +49,7 @@ export function takeLastSent(old: Tree, next: Tree): Tree {
   if (old.source === next.source || loaded?.name !== old.name) return old;
   loadedTrees.delete(node);
   // A script may have rewritten any text.
-  if (!isElement(node)) return loaded.value === node.nodeValue ? loaded : old;
+  if (!isElement(node)) return loaded.value === dom(node).nodeValue ? loaded : old;
   const isSent = ([name]: [string, string]) => old.attributes.has(name) || !COPIED.test(name);
   return { ...loaded, attributes: new Map([...loaded.attributes].filter(isSent)) };
 }

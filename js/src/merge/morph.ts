@@ -1,5 +1,6 @@
 // A three-way merge: writes the difference between two responses to the page. Libraries such as
 // idiomorph and morphdom compare with the page instead, so they undo what scripts have done.
+import { dom } from "../dom.js";
 import { trackInput, updateAttributes } from "./attributes.js";
 import { bind, isBound, listGap } from "./binding.js";
 import { type Editor, findEditors } from "./editors.js";
@@ -52,7 +53,7 @@ export function attach(trees: Tree[], span: Span): Set<Node> {
   const owned = new Set<Node>(walk(trees).flatMap(({ live }) => live ?? []));
   for (const tree of walk(trees)) {
     const content = tree.children.flatMap(({ live }) => live ?? []);
-    tree.swapped ||= content.length > 0 && !content.some(({ isConnected }) => isConnected);
+    tree.swapped ||= content.length > 0 && !content.some((node) => dom(node).isConnected);
     tree.isEditor = false;
   }
   bind(trees, span.parent, listNodes(span), owned);
@@ -100,14 +101,14 @@ export function morph(
   // Removals come last, because a row can move out of an element that goes.
   const gone = new Set([...update.owned].filter((node) => !update.current.has(node)));
   for (const node of gone)
-    if (!gone.has(node.parentNode as Node)) node.parentNode?.removeChild(node);
+    if (!gone.has(dom(node).parentNode as Node)) dom(dom(node).parentNode)?.removeChild(node);
   for (const restore of update.restores) restore();
   for (const tree of walk(news)) tree.previous = undefined;
   return news;
 }
 
 function listNodes({ parent, start, end }: Span): ChildNode[] {
-  return listSiblings(start ? start.nextSibling : parent.firstChild, end ?? null);
+  return listSiblings(start ? dom(start).nextSibling : dom(parent).firstChild, end ?? null);
 }
 
 /** Sets `previous` in `news` and their descendants. */
@@ -130,7 +131,7 @@ function changesCode(old: Tree, next: Tree): boolean {
 /** The first call causes one violation report if the page requires Trusted Types. */
 function acceptsCode(): boolean {
   try {
-    if (allowsCode) document.createElement("i").setAttribute("onclick", "");
+    if (allowsCode) dom(dom(document).createElement("i")).setAttribute("onclick", "");
   } catch {
     allowsCode = false;
   }
@@ -259,11 +260,11 @@ function updateNode(old: Tree, next: Tree, update: Update): void {
   if (restoreInput) update.restores.push(restoreInput);
   const changed = updateAttributes(node, sent, next);
   if (changed.some((name) => /hx-|^(href|action)$/.test(name))) update.retargeted.push(node);
-  if ((node as HTMLElement).isContentEditable && holdsDraft(node, old)) release(old, update);
+  if (dom(node as HTMLElement).isContentEditable && holdsDraft(node, old)) release(old, update);
   else if (old.children.length || next.children.length) {
     // The server's first text replaces what a script wrote into the empty element.
     if (!readText(old) && !old.children.some(isTag) && readText(next)) {
-      for (const child of [...node.childNodes]) {
+      for (const child of [...dom(node).childNodes]) {
         if (child instanceof Text && !update.owned.has(child)) child.remove();
       }
     }
@@ -273,18 +274,18 @@ function updateNode(old: Tree, next: Tree, update: Update): void {
 
 function holdsDraft(element: Element, old: Tree): boolean {
   const describe = (trees: Tree[]) => trees.map(serialize).join("");
-  return describe(readTrees(element.childNodes)) !== describe(old.children);
+  return describe(readTrees(dom(element).childNodes)) !== describe(old.children);
 }
 
 /** If a script has rewritten a text, say to highlight a word, removes what it made of it. */
 function dropRewrite(old: Tree, olds: Tree[], span: Span, { owned }: Update): void {
   const isPresent = isBound(old, span.parent);
-  if (!readText(old) || (isPresent && old.live.nodeValue === old.value)) return;
+  if (!readText(old) || (isPresent && dom(old.live).nodeValue === old.value)) return;
   const gap = listGap(old, olds, listNodes(span), owned);
-  const text = gap.map(({ textContent }) => textContent).join("");
+  const text = gap.map((node) => dom(node).textContent).join("");
   if (!text.trim() || (isPresent && text !== old.value)) return;
-  const holdsInput = (node: Node) => isElement(node) && node.querySelector("input, textarea");
-  for (const node of gap) if (node !== old.live && !holdsInput(node)) node.remove();
+  const holdsInput = (node: Node) => isElement(node) && dom(node).querySelector("input, textarea");
+  for (const node of gap) if (node !== old.live && !holdsInput(node)) dom(node).remove();
 }
 
 /** Rows that the application has added with the id of another row, as from a loop's counter. */
@@ -340,8 +341,8 @@ function adopt(span: Span, news: Tree[], update: Update): Tree[] {
 /** Gives a tree new nodes. They come from a document without scripting, so no script runs. */
 function create(tree: Tree): void {
   const build = (part: Tree): ChildNode => {
-    part.live = part.source.cloneNode(false) as ChildNode;
-    for (const child of part.children) getContent(part.live).appendChild(build(child));
+    part.live = dom(part.source).cloneNode(false) as ChildNode;
+    for (const child of part.children) dom(getContent(part.live)).appendChild(build(child));
     return part.live;
   };
   build(tree);
@@ -352,14 +353,16 @@ function fill(tree: Tree, update: Update): void {
   for (const child of tree.children) {
     const old = child.previous;
     const copy = child.live as ChildNode;
+    const { parentNode } = dom(copy);
     if (
       !tree.previous &&
-      old?.live?.isConnected &&
-      copy.parentNode &&
+      old?.live &&
+      dom(old.live).isConnected &&
+      parentNode &&
       !update.current.has(old.live)
     ) {
-      move(copy.parentNode, old.live, copy);
-      copy.remove();
+      move(parentNode, old.live, copy);
+      dom(copy).remove();
       for (const part of walk(child.children)) part.live = undefined;
       child.live = old.live;
       updateNode(old, child, update);
@@ -375,7 +378,7 @@ function findSettled(trees: Tree[], positions: Map<Tree, number>): Set<Tree> {
     return position === undefined || tree.live !== tree.previous?.live ? [] : { tree, position };
   });
   // The focused element is among them, because a move can disturb its selection.
-  const focus = kept.findIndex(({ tree }) => contains(tree.live, document.activeElement));
+  const focus = kept.findIndex(({ tree }) => contains(tree.live, dom(document).activeElement));
   const pivot = kept[focus]?.position;
   if (pivot !== undefined)
     kept = kept.filter((entry, index) => entry.position < pivot === index < focus);
@@ -396,7 +399,7 @@ function findSettled(trees: Tree[], positions: Map<Tree, number>): Set<Tree> {
 function arrange(span: Span, trees: Tree[], settled: Set<Tree>, first?: Node): void {
   const { parent } = span;
   const findChild = (node?: Node | null): Node | undefined => {
-    while (node && node.parentNode !== parent) node = node.parentNode;
+    while (node && dom(node).parentNode !== parent) node = dom(node).parentNode;
     return node ?? undefined;
   };
   // What comes after the last settled tree goes directly behind it, ahead of a script's footer.
@@ -405,7 +408,7 @@ function arrange(span: Span, trees: Tree[], settled: Set<Tree>, first?: Node): v
     .filter(Boolean)
     .at(-1);
   let cursor = last
-    ? last.nextSibling
+    ? dom(last).nextSibling
     : (findChild(first) ?? listNodes(span)[0] ?? span.end ?? null);
   for (const tree of [...trees].reverse()) {
     const node = tree.live as ChildNode;
@@ -420,14 +423,15 @@ export function move(
   node: Node,
   before: Node | null,
 ): void {
-  const focused = document.activeElement as HTMLElement | null;
+  const focused = dom(document).activeElement as HTMLElement | null;
   // A field inside an editor also counts as editable content.
-  const isEditor = focused?.isContentEditable && !focused.matches("input,textarea");
+  const isEditor = dom(focused)?.isContentEditable && !dom(focused)?.matches("input,textarea");
   const restoreCaret = isEditor && contains(node, focused) && trackCaret();
-  if (parent.moveBefore && node.isConnected && parent.isConnected) parent.moveBefore(node, before);
-  else parent.insertBefore(node, before);
-  if (focused !== document.activeElement && contains(node, focused)) {
-    focused?.focus({ preventScroll: true });
+  if (dom(parent).moveBefore && dom(node).isConnected && dom(parent).isConnected)
+    dom(parent).moveBefore?.(node, before);
+  else dom(parent).insertBefore(node, before);
+  if (focused !== dom(document).activeElement && contains(node, focused)) {
+    dom(focused)?.focus({ preventScroll: true });
   }
   if (restoreCaret) restoreCaret();
 }

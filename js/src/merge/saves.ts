@@ -7,6 +7,7 @@
 //
 // A colleague's change is no proof either. So the comparison is with the last rendering before the
 // user last touched the form. A colleague's change between those two renderings remains a risk.
+import { dom } from "../dom.js";
 import { type Control, ERRORS, listControls, listFields, readDefault } from "./edits.js";
 
 /** The controls that the server has rendered for an edited form. A list is empty if it had none. */
@@ -48,7 +49,7 @@ export function noteRendering(form: HTMLFormElement, page: Document, version?: N
   const edited = listChanged(listFields(form), original, listControls(form));
   const hasLeft = previous.length > 0 && !newest.length;
   const hasChanged = listChanged(edited, previous, newest).length > 0;
-  const isSaved = (hasLeft || hasChanged) && !form.querySelector(ERRORS);
+  const isSaved = (hasLeft || hasChanged) && !dom(form).querySelector(ERRORS);
   const isAfterSwap = (requestTimes.get(page) ?? 0) >= swappedAt;
   if (isSaved) renderings.delete(form);
   else if (isAfterSwap) renderings.set(form, { original, before: newest });
@@ -60,7 +61,7 @@ export function watchSubmissions(): void {
   const noteUse = ({ target }: Event) => {
     // The target of a click can be an element inside the button.
     const state = renderings.get(
-      (target as Control).form ?? ((target as Element).closest?.("form") as Element),
+      dom(target as Control).form ?? (dom(target as Element).closest?.("form") as Element),
     );
     if (state?.newest && !state.swappedAt) state.before = state.newest;
   };

@@ -1,5 +1,7 @@
 // Copies of DOM nodes that record what the server sent, whatever scripts do to the page.
 
+import { dom } from "../dom.js";
+
 export interface Tree {
   /** The tag name, "#text" or "#comment". */
   name: string;
@@ -31,20 +33,20 @@ export function readTrees(nodes: Iterable<Node>, decode = (text: string) => text
   const trees: Tree[] = [];
   for (const node of nodes) {
     const attributes = new Map<string, string>();
-    let name = node.nodeName;
+    let name = dom(node).nodeName;
     if (isElement(node)) {
-      // In a form, a field named "attributes" would hide the property.
+      // Not through `dom`, because the build shortens every property named "attributes".
       for (const attribute of Reflect.get(Element.prototype, "attributes", node)) {
         attributes.set(decode(attribute.name), decode(attribute.value));
       }
-      name = attributes.get(MASK_ATTRIBUTE) ?? decode(node.localName);
+      name = attributes.get(MASK_ATTRIBUTE) ?? decode(dom(node).localName);
       if (name === "script" && attributes.has("data-tidegate")) continue;
       attributes.delete(MASK_ATTRIBUTE);
       attributes.delete("nonce"); // differs in each response, and the browser hides it
     }
     // Only documents without scripting parse the content of <noscript>.
-    const children = name === "noscript" ? [] : readTrees(getContent(node).childNodes, decode);
-    const value = decode(node.nodeValue ?? "");
+    const children = name === "noscript" ? [] : readTrees(dom(getContent(node)).childNodes, decode);
+    const value = decode(dom(node).nodeValue ?? "");
     trees.push({ name, value, attributes, children, source: node as ChildNode });
   }
   return trees;
@@ -65,13 +67,12 @@ export const MASK_ATTRIBUTE = "tidegate-tag";
  * nothing. The result is only for comparisons. Throws if the page's policy allows no parser.
  */
 export function parseTrees(html: string, context: Element): Tree[] {
-  const holder: Element & { setHTML?(html: string, options: object): void } =
-    document.implementation
-      .createHTMLDocument()
-      .createElementNS(context.namespaceURI, context.localName);
-  if (!holder.setHTML) {
+  const holder: Element & { setHTML?(html: string, options: object): void } = dom(
+    dom(document).implementation.createHTMLDocument(),
+  ).createElementNS(dom(context).namespaceURI, dom(context).localName);
+  if (!dom(holder).setHTML) {
     holder.innerHTML = trustHtml(html);
-    return readTrees(holder.childNodes);
+    return readTrees(dom(holder).childNodes);
   }
   // setHTML needs no Trusted Types policy, but drops handlers and some elements, which can be all
   // that tells two rows apart. They get harmless names, which the copies translate back.
@@ -80,8 +81,8 @@ export function parseTrees(html: string, context: Element): Tree[] {
     .replace(/<(\/?)(script|iframe|embed)(?=[\s/>])/g, (_, slash, name) => {
       return `<${slash}${name === "embed" ? "wbr" : "style"} ${MASK_ATTRIBUTE}="${name}"`;
     });
-  holder.setHTML(masked, { sanitizer: { comments: true } });
-  return readTrees(holder.childNodes, (text) =>
+  dom(holder).setHTML(masked, { sanitizer: { comments: true } });
+  return readTrees(dom(holder).childNodes, (text) =>
     text.replaceAll(MASK, "").replace(/\w+ tidegate-tag="(\w+)"/g, "$1"),
   );
 }
@@ -162,7 +163,7 @@ export const IGNORED = `[${IGNORING.join("],[")}]`;
 
 export function isIgnored({ attributes, live, isEditor }: Tree): boolean {
   const has = (name: string) =>
-    attributes.has(name) || (live && isElement(live) && live.hasAttribute(name));
+    attributes.has(name) || (live && isElement(live) && dom(live).hasAttribute(name));
   return isEditor || IGNORING.some(has);
 }
 
@@ -171,7 +172,7 @@ export function isTag({ name }: Tree): boolean {
 }
 
 export function isElement(node: Node): node is Element {
-  return node.nodeType === Node.ELEMENT_NODE;
+  return dom(node).nodeType === Node.ELEMENT_NODE;
 }
 
 /** Returns the node that holds the children of `node`. */
@@ -182,7 +183,7 @@ export function getContent(node: Node): Node {
 /** Returns `first` and its following siblings, up to but excluding `end`. */
 export function listSiblings(first: Node | null, end: Node | null): ChildNode[] {
   const nodes: ChildNode[] = [];
-  for (let node = first; node && node !== end; node = node.nextSibling) {
+  for (let node = first; node && node !== end; node = dom(node).nextSibling) {
     nodes.push(node as ChildNode);
   }
   return nodes;
@@ -190,12 +191,11 @@ export function listSiblings(first: Node | null, end: Node | null): ChildNode[] 
 
 /** Returns a node and its ancestors, from the inside out. */
 export function listAncestors(node: Node | null): Node[] {
-  return node ? [node, ...listAncestors(node.parentNode)] : [];
+  return node ? [node, ...listAncestors(dom(node).parentNode)] : [];
 }
 
-/** Like Node.contains, which a form's field of that name would hide. */
 export function contains(parent: Node | undefined, node: Node | null): boolean {
-  return !!parent && Node.prototype.contains.call(parent, node);
+  return !!parent && dom(parent).contains(node);
 }
 
 /** Groups items under each of their keys, in order. */

@@ -9,8 +9,11 @@ import type { Address, Options, Outcome, Status, StreamEvent } from "./types.js"
 export interface ConnectionOptions extends Options {
     /** Called when a request opens, unless it has the previous login and channels, and no gap. */
     onRestart?: (sameChannels: boolean) => void;
-    /** Called before that, with each large audience's size by channel. The request updates the map. */
-    onAudiences?: (sizes: Map<string, number>) => void;
+    /**
+     * Called before that, with each large audience's size, and the application's names. Both are by
+     * stored channel. The request updates the sizes.
+     */
+    onAudiences?: (sizes: Map<string, number>, names: Map<string, string>) => void;
     /** Whether to ask for polls if a proxy holds the stream back. */
     avoidsBuffering?: boolean;
     /** Asks for the differences between a query's results, and applies them. */
@@ -45,7 +48,7 @@ export declare class Connection {
     /** Ends when the connection is closed. Throws fatal errors and reports the others. */
     frames(): AsyncGenerator<StreamEvent>;
 }
-/** Returns the names sorted and without duplicates. */
-export declare function checkChannels(channels: string | readonly string[]): string[];
+/** Returns the names sorted and without duplicates. An application's own route takes any text. */
+export declare function checkChannels(channels: string | readonly string[], url: URL): string[];
 /** Returns whether another token could help. A revocation is final. */
 export declare function isRefusal({ status, code }: Pick<TidegateError, "status" | "code">): boolean;
