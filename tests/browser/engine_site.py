@@ -171,7 +171,10 @@ class Site:
             context = {"rows": list(self.rows), "members": self.members}
             return templates.TemplateResponse(request, name, context)
 
-        app.post("/partial")(lambda html: HTMLResponse(html))
+        @app.post("/partial")
+        def send_partial(html: str):
+            return HTMLResponse(html)
+
         app.mount("/npm", StaticFiles(directory=ROOT / "tests/interop/node_modules"))
 
         app.get("/rows")(lambda: list(self.rows))

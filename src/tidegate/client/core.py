@@ -109,15 +109,9 @@ class StreamCore:
         random: Callable[[], float] = random_module.random,
         now: Callable[[], float] = time.time,
     ) -> None:
-        for name, value in (
-            ("max_queued", max_queued),
-            ("max_attempts", max_attempts),
-            ("max_event_bytes", max_event_bytes),
-        ):
-            if value is not None and (isinstance(value, bool) or not isinstance(value, int)):
-                raise TypeError(f"{name} must be an int, not {type(value).__name__}")
-            if value is not None and value < 1:
-                raise ValueError(f"{name} must be at least 1, not {value}")
+        _check_limits(
+            max_queued=max_queued, max_attempts=max_attempts, max_event_bytes=max_event_bytes
+        )
         if not 0 <= retry < math.inf:
             raise ValueError(f"retry must be 0 s or more, not {retry}")
         bearer(token)
@@ -554,6 +548,14 @@ class StreamCore:
                     ascii(frame.data[:_PREVIEW_CHARS]),
                 )
             return None
+
+
+def _check_limits(**limits: int | None) -> None:
+    for name, value in limits.items():
+        if value is not None and (isinstance(value, bool) or not isinstance(value, int)):
+            raise TypeError(f"{name} must be an int, not {type(value).__name__}")
+        if value is not None and value < 1:
+            raise ValueError(f"{name} must be at least 1, not {value}")
 
 
 def _target(url: str, selection: Selection | None, plain: bool) -> Target:
