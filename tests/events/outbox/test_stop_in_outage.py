@@ -18,6 +18,12 @@ FOREVER = 3600
 """As a timeout, it fails the test of a stop that waits for the database."""
 
 
+@pytest.fixture(autouse=True)
+def usual_timeout(monkeypatch):
+    """Let `FOREVER` count as the default, so that no test has to measure time."""
+    monkeypatch.setattr("tidegate.backends.sql.outage.USUAL_TIMEOUT", FOREVER)
+
+
 @contextmanager
 def behind_proxy(url):
     """Yield a proxy to the database, and the database's URL through it."""
@@ -52,6 +58,23 @@ async def test_a_stop_gives_up_a_finished_job(url, fault):
             call.finish.set()
             await asyncio.wait_for(bus.stop(FOREVER), 20)
     assert len(await sql(url, "SELECT id FROM tidegate_outbox_job")) == 1
+
+
+@postgres_only
+async def test_a_longer_timeout_outlasts_an_outage(url):
+    with behind_proxy(url) as (proxy, proxied):
+        bus = EventBus.durable(proxied)
+        call = Call(bus)
+        async with bus:
+            await bus.publish(item(1))
+            await call.started.wait()
+            proxy.down()
+            call.finish.set()
+            stop = asyncio.create_task(bus.stop(2 * FOREVER))
+            await asyncio.sleep(3)  # the usual stop has given up by now
+            proxy.up()
+            await stop
+    assert await sql(url, "SELECT id FROM tidegate_outbox_job") == []
 
 
 @postgres_only

@@ -12,6 +12,9 @@ if TYPE_CHECKING:
     from tidegate.backends.sql.database import Database
 
 
+USUAL_TIMEOUT: Final = 10.0
+"""A stop's default. With more, the platform waits, so a stop can outlast an outage."""
+
 # The outage is counted in ticks, so that a blocked event loop or a suspended process adds little.
 _TICK: Final = 0.1
 _OUTAGE_TICKS: Final = 15
@@ -38,9 +41,9 @@ class OutageWatch:
         self._ticks: int | None = None  # since the first unanswered probe began
         self._limits: set[asyncio.Timeout] = set()  # the open blocks of `limit`
 
-    def start(self) -> None:
-        """Start probing. Idempotent."""
-        if not self._tasks and self._database.dialect != "sqlite":
+    def start(self, timeout: float) -> None:
+        """Start probing, unless a stop has more than the usual time. Idempotent."""
+        if not self._tasks and self._database.dialect != "sqlite" and timeout <= USUAL_TIMEOUT:
             self._tasks = [
                 asyncio.create_task(self._probe(), name="tidegate outage probe"),
                 asyncio.create_task(self._count(), name="tidegate outage timer"),

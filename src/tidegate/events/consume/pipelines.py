@@ -144,10 +144,10 @@ class Pipelines:
         )
         return deliver_to(subscription, name, middlewares, self._threads, call, rule=rule)
 
-    def prepare_close(self) -> None:
+    def prepare_close(self, timeout: float) -> None:
         """See `Inbox.prepare_stop`."""
         if self._inbox is not None:
-            self._inbox.prepare_stop()
+            self._inbox.prepare_stop(timeout)
 
     async def close(self) -> None:
         """Stop the inbox. The next `build` starts a new one."""

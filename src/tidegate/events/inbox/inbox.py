@@ -94,10 +94,10 @@ class Inbox:
         """Like `lease`, for a transport that cannot postpone an event which is in progress."""
         return WaitingInbox(self.lease(group))
 
-    def prepare_stop(self) -> None:
+    def prepare_stop(self, timeout: float) -> None:
         """From now until `stop`, do not wait for a database that is down."""
         if self._leases:
-            self._outage.start()
+            self._outage.start(timeout)
 
     async def stop(self) -> None:
         """Write what is outstanding and disconnect. Leases that cannot be released expire."""

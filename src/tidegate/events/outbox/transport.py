@@ -255,6 +255,7 @@ class OutboxTransport(PreparesRelay, Monitored):
         if self._queue is not None:
             self._queue.close()
         if self._queue is not None and self._relay is not None and self._queue.holds_jobs:
+            self._relay.outage.start(timeout)
             await self._relay.stop_lanes(timeout / 2)
         else:
             await self._stop_relay(timeout)
@@ -451,6 +452,7 @@ class OutboxTransport(PreparesRelay, Monitored):
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout
         minimum = 0.0
+        relay.outage.start(timeout)
         try:
             await relay.stop_lanes(timeout / 2)
             if self._queue is not None and self._queue.started:
