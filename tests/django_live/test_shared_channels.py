@@ -22,6 +22,8 @@ class Router:
         self.written = written
     def db_for_write(self, model, **hints):
         return self.written
+    def allow_migrate(self, alias, app_label, **hints):
+        return alias == self.written if app_label == "shop" else None
 
 SECRET_KEY = "test"
 INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth", "tidegate.django", "shop"]
@@ -66,6 +68,7 @@ SHARED_APPS = ["firms", "django.contrib.auth"]
 TENANT_APPS = ["shop"]
 TENANT_MODEL = "firms.Firm"
 """
+NORTH = 'DATABASES["north"] = sqlite("north.db")'
 NUMBER = "IntegerField(default=1)"
 USER = 'ForeignKey("auth.User", models.CASCADE)'
 FIRM = 'ForeignKey("firms.Firm", models.CASCADE)'
@@ -104,6 +107,8 @@ def run(tmp_path):
         ('["firm:{owner}", "schema:{owner.schema_name}"]', FIRM, TENANTS),
         ('"user:{owner}"', NUMBER, f'{TENANTS}SILENCED_SYSTEM_CHECKS = ["tidegate.W006"]'),
         ('"user:{owner}"', NUMBER, f"{TENANTS}TENANT_APPS = []"),
+        ('"user:{owner}"', "UUIDField()", NORTH),
+        ('"user:{owner}", allow_shared_channels=True', NUMBER, NORTH),
     ],
 )
 def test_unambiguous_project_starts(run, arguments, field, settings):
@@ -226,14 +231,13 @@ def add_databases(*aliases):
 @pytest.mark.parametrize(
     ("settings", "aliases"),
     [
-        (add_databases("archive", "logs"), ["default"]),
-        (add_databases("archive"), ["archive"]),
-        (add_databases("archive") + 'DATABASES["replica"] = sqlite("main.db")', ["archive"]),
+        (add_databases("logs") + 'TIDEGATE = {"DATABASES": ["default"]}', ["default"]),
+        ('DATABASES["replica"] = sqlite("copy.db", TEST={"MIRROR": "default"})', ["default"]),
         (add_databases("primary", "copy") + 'DATABASE_ROUTERS = [Router("primary")]', ["primary"]),
         (add_databases("archive", "old") + 'TIDEGATE = {"DATABASES": ["archive"]}', ["archive"]),
         ('DATABASES["again"] = sqlite("main.db")', ["default", "again"]),
     ],
-    ids=["unused", "archive", "replica", "routed", "without_events", "second_connection"],
+    ids=["unlisted", "mirror", "routed", "without_events", "second_connection"],
 )
 def test_databases_that_are_no_tenants_keep_their_events(run, settings, aliases):
     done = run(settings=settings, program=f"write(*{aliases})")
@@ -241,32 +245,22 @@ def test_databases_that_are_no_tenants_keep_their_events(run, settings, aliases)
     assert not done.stderr
 
 
-def test_fixture_in_two_databases_shows_no_tenants(run, tmp_path):
-    (tmp_path / "notes.json").write_text('[{"model": "shop.note", "pk": 1, "fields": {}}]')
-    program = """
-for alias in "archive", "default":
-    call_command("migrate", database=alias, run_syncdb=True, verbosity=0)
-    call_command("loaddata", "notes.json", database=alias, verbosity=0)
-write("default")
-"""
-    done = run(settings=add_databases("archive"), program=program)
-    assert json.loads(done.stdout) == [CREATED], done.stderr
+@pytest.mark.parametrize("arguments", ['"user:{owner}"', '["own:{@database}", "notes"]'])
+def test_model_in_two_databases_is_refused(run, arguments):
+    error = run(arguments, settings=add_databases("north")).stderr.splitlines()[-1]
+    assert error.startswith("tidegate.errors.ConfigError")
+    for remedy in "{@database}", "allow_shared_channels=True", 'TIDEGATE["DATABASES"]':
+        assert remedy in error
 
 
-def test_first_write_to_a_tenants_database_sends_no_values(run):
-    done = run(settings=add_databases("north", "south"), program='write("north")')
-    assert json.loads(done.stdout) == [CHANGED], done.stderr
-    assert 'Use "user:{@database}:{owner}"' in done.stderr
-
-
-def test_second_database_ends_the_values_of_templates_without_it(run):
+def test_sqlites_schema_does_not_tell_databases_apart(run):
     done = run(
         '["own:{@database}", "mixed:{@schema}"]',
         settings=add_databases("south"),
         program='write("default", "south", "default")',
     )
     assert json.loads(done.stdout) == [
-        *(["own:default", "note.created"], ["mixed:main", "note.created"]),
+        *(["own:default", "note.created"], ["mixed:main", "note.changed"]),
         *(["own:south", "note.created"], ["mixed:main", "note.changed"]),
         *(["own:default", "note.created"], ["mixed:main", "note.changed"]),
     ]
@@ -292,20 +286,14 @@ DATABASES["again"] = service("default")
 
 
 @pytest.mark.backends
-@pytest.mark.parametrize(
-    ("others", "written", "expected"),
-    [
-        (["north", "south"], ["north"], [CHANGED]),
-        (["south"], ["default", "south"], [CREATED, CHANGED]),
-        (["archive"], ["default", "again"], [CREATED, CREATED]),
-    ],
-    ids=["first_write", "second_database", "second_connection"],
-)
-def test_services_tell_databases_apart(run, postgres, tmp_path, others, written, expected):
+@pytest.mark.parametrize("others", [["north"], []])
+def test_services_tell_databases_apart(run, postgres, tmp_path, others):
     settings = define_services(postgres, tmp_path, "default", *others)
-    done = run(settings=settings, program=f"write(*{written})")
-    assert json.loads(done.stdout) == expected, done.stderr
-    assert ("is in several databases" in done.stderr) == (CHANGED in expected)
+    done = run(settings=settings, program='write("default", "again")')
+    if others:
+        assert "is in several databases" in done.stderr.splitlines()[-1]
+    else:
+        assert json.loads(done.stdout) == [CREATED, CREATED], done.stderr
 
 
 STAGING = """

@@ -261,21 +261,33 @@ def test_channel_with_a_uuid_keeps_its_values(engine, models, watch):
     assert [event[1] for event in take_events(engine)] == ["note.created", "note.changed"] * 2
 
 
-def test_copies_of_the_main_schemas_table_are_backups(engine, models, watch, caplog):
+def test_only_public_is_a_tenant_beside_copies_of_its_table(engine, models, watch, caplog):
     north, _ = watch("user:{owner_id}")
     with engine.begin() as connection:
         models.User.__table__.create(connection)
         models.Item.__table__.create(connection)
         connection.execute(sa.insert(models.User).values(id=1))
         connection.execute(sa.insert(models.Item).values(id=1, owner_id=1))
-    assert take_events(engine) == [item("created", 1)]
-    assert not caplog.records
+    is_tenant = engine.dialect.name == "postgresql"
+    assert take_events(engine) == [changed(1) if is_tenant else item("created", 1)]
+    assert ("staging or backup copies" in caplog.text) == is_tenant
 
     for key, schema in enumerate([north, None], 2):  # until a copy is written too
         with engine.begin() as connection:
             translate(connection, schema)
             connection.execute(sa.insert(models.Item).values(id=key, owner_id=1))
     assert take_events(engine) == [changed(1)] * 2
+
+
+@pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("copy", ["AS TABLE items", "(LIKE items INCLUDING ALL, changed_at date)"])
+def test_backup_or_audit_table_beside_public_is_no_tenant(engine, models, copy):
+    Live(engine).watch(models.Item, "user:{owner_id}")
+    models.Base.metadata.create_all(engine)
+    with engine.begin() as connection:
+        connection.exec_driver_sql(f"CREATE SCHEMA other; CREATE TABLE other.items {copy}")
+        connection.execute(sa.insert(models.User).values(id=1))
+    assert write_item(engine, models, 1) == ["item.created"]
 
 
 def connect_in(engine, schema):
