@@ -50,6 +50,12 @@ async def leave_async(request):
     return HttpResponse()
 
 @transaction.non_atomic_requests
+def delete_account(request):
+    request.user.delete()
+    auth.logout(request)
+    return HttpResponse()
+
+@transaction.non_atomic_requests
 def flush(request):
     request.session.flush()
     return HttpResponse()
@@ -104,6 +110,7 @@ urlpatterns[:0] = [
     path("say", say), path("news", news), path("is_loaded", is_loaded),
     path("answers", answers), path("ask", ask), path("clear_expired", clear_expired),
     path("flush", flush), path("flush/async", flush_async), path("switch", switch),
+    path("delete_account", delete_account),
 ]
 """
 
@@ -177,6 +184,14 @@ def test_the_end_of_a_session_ends_the_streams_of_its_user(serve, path):
         ada.get("/clear_expired").raise_for_status()
         assert keeps_reading(own, bob)
         ada.get(path).raise_for_status()
+        assert not keeps_reading(own, bob)
+        assert keeps_reading(other, bob)
+
+
+def test_a_logout_ends_the_streams_of_a_deleted_user(serve):
+    settings = "SESSION_ENGINE = 'django.contrib.sessions.backends.signed_cookies'"
+    with serve(settings=settings) as (ada, bob), follow(ada) as own, follow(bob) as other:
+        ada.get("/delete_account").raise_for_status()
         assert not keeps_reading(own, bob)
         assert keeps_reading(other, bob)
 
