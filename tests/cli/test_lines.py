@@ -23,6 +23,26 @@ def test_lines_end_at_lf_or_crlf_only():
     ]
 
 
+@given(st.lists(st.text("aé\r\n", max_size=4)))
+def test_the_parts_of_a_progress_bar_add_up_to_its_line(chunks):
+    splitter = LineSplitter()
+    parts = []
+    for chunk in chunks:
+        parts += splitter.feed(chunk.encode()) + splitter.take_progress()
+    parts += splitter.close()
+    joined = "".join(part.text if part.partial else f"{part.text}\n" for part in parts)
+    assert joined == "".join(f"{line.text}\n" for line in split("".join(chunks).encode()))
+
+
+def test_only_a_line_with_a_cr_is_taken_before_its_end():
+    splitter = LineSplitter()
+    splitter.feed(b"\r10%\nName: ")
+    assert splitter.take_progress() == []
+    splitter.feed(b"\r20%\r")
+    assert splitter.take_progress() == [Line("Name: \r20%", partial=True)]
+    assert splitter.take_progress() == []
+
+
 def test_close_flushes_unterminated_line_once():
     splitter = LineSplitter()
     assert splitter.feed(b"one\ntw") == [Line("one")]

@@ -138,6 +138,21 @@ def test_ndjson_errors_name_the_problem(line, problem):
     assert str(found) == problem
 
 
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        (b'[\n  {"type": "x"}\n]', "starts a JSON array"),
+        (b'[{"type": "x"}]', "starts a JSON array"),
+        (b"[" + b'{"type": "x"},' * 50_000, "starts a JSON array"),
+        (b'{\n  "type": "x"\n}', "starts an object of several lines"),
+        (b"[INFO] started", "is not JSON"),
+    ],
+    ids=["indented", "compact", "oversized", "object", "log"],
+)
+def test_ndjson_recognizes_other_forms_of_json(text, cause):
+    assert str(read(text, ndjson=True)[1]).startswith(f"line 1 {cause}")
+
+
 @pytest.mark.parametrize("ndjson", [True, False])
 def test_oversized_line_fails_before_its_end(ndjson):
     reader = RecordReader(ndjson=ndjson, limit=20)

@@ -259,3 +259,8 @@ def test_access_errors_hide_the_secret(tmp_path, text):
     assert "tidegate.toml: access." in told
     assert "32" in told or "http" in told
     assert "s3cret" not in told
+
+
+def test_an_empty_setting_is_named_as_such():
+    with pytest.raises(ConfigError, match=r"access\.issuer is empty; remove it"):
+        load_config(environ={}, overrides={"access": {"issuer": ""}})

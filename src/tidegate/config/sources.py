@@ -225,6 +225,8 @@ def _checked_table(value: Any, where: str) -> Mapping[str, Any]:
 
 def _checked(value: Any, given: Any, kind: FieldType, where: str) -> Any:
     checked = kind.check(value)
+    if checked is None and value == "":
+        raise ConfigError(f"{where} is empty; remove it, or set it to {kind.allowed}")
     if checked is None:
         tail = "" if kind.secret else f", not {_describe(given)}"
         raise ConfigError(f"{where} must be {kind.allowed}{tail}")

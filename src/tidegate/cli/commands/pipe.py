@@ -49,6 +49,8 @@ _SILENT_SECONDS = 2.0
 _GRACE_SECONDS = 5.0
 # How long to retry after a signal has stopped the command. Service managers kill after 10 s.
 _STOP_SECONDS = 3.0
+# How long the updates of a progress bar collect before they are published as one event.
+_PROGRESS_SECONDS = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,8 +95,9 @@ def pipe(
     """Run a command and publish its output lines as events.
 
     Each line becomes an "output" event with {"stream": "stdout" or "stderr", "line": TEXT}. Lines
-    over 64 KiB are split; all parts but the last have "partial": true. The final event is "exit"
-    with {"code": N} or {"signal": "SIGTERM"}. Order is preserved within stdout and within stderr.
+    over 64 KiB are split, and a line with a CR, such as a progress bar, is published in parts while
+    it grows. All parts but the last have "partial": true. The final event is "exit" with
+    {"code": N} or {"signal": "SIGTERM"}. Order is preserved within stdout and within stderr.
     Output is read as UTF-8 unless you pass --encoding. Undecodable bytes become U+FFFD, with a
     warning. "meta.seq" numbers the lines. A channel receives each line once, and "meta.run"
     identifies the run. In a session, a retry can duplicate a line, with the same number.
@@ -160,6 +163,7 @@ class _Run:
         )
         self._echo = None if settings.quiet else Echo(self._apply_backpressure)
         self._splitters = {number: LineSplitter(encoding=settings.encoding) for number in _STREAMS}
+        self._progress_timer: asyncio.TimerHandle | None = None
         self._seq = 0
         self._child = Child(settings.command, self._output, stdin=_stdin())
         self._running = False
@@ -181,6 +185,8 @@ class _Run:
                 if self._echo is not None:
                     await self._unless_interrupted(self._echo.drain())
         finally:
+            if self._progress_timer is not None:
+                self._progress_timer.cancel()
             if self._echo is not None:
                 self._echo.close()
         return self._report(status, complete=sending.result())
@@ -218,6 +224,15 @@ class _Run:
         if self._echo is not None:
             self._echo.write(number, data)
         self._publish(number, self._splitters[number].feed(data))
+        if self._progress_timer is None and self._splitters[number].has_progress:
+            loop = asyncio.get_running_loop()
+            self._progress_timer = loop.call_later(_PROGRESS_SECONDS, self._publish_progress)
+        self._apply_backpressure()
+
+    def _publish_progress(self) -> None:
+        self._progress_timer = None
+        for number, splitter in self._splitters.items():
+            self._publish(number, splitter.take_progress())
         self._apply_backpressure()
 
     def _publish(self, number: int, lines: list[Line]) -> None:

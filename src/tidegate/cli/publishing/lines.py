@@ -36,7 +36,7 @@ class LineSplitter:
         first_invalid: the number of the first line with undecodable bytes, if any.
     """
 
-    __slots__ = ("_decoder", "_limit", "_number", "_rest", "first_invalid")
+    __slots__ = ("_decoder", "_is_redrawn", "_limit", "_number", "_rest", "first_invalid")
 
     def __init__(self, limit: int = MAX_LINE_BYTES, encoding: str | None = None) -> None:
         self.first_invalid: int | None = None
@@ -44,6 +44,7 @@ class LineSplitter:
         self._decoder = Decoder(encoding)
         self._limit = limit
         self._rest = b""
+        self._is_redrawn = False  # whether `take_progress` has returned a part of the open line
 
     def feed(self, chunk: bytes) -> list[Line]:
         """Return the lines that `chunk` completes."""
@@ -52,15 +53,34 @@ class LineSplitter:
         for raw in whole:
             last = self._cut(raw, lines)
             lines.append(Line(_text(last.removesuffix(b"\r"))))
+        if whole:
+            self._is_redrawn = False
         self._rest = self._cut(rest, lines)
         return lines
+
+    @property
+    def has_progress(self) -> bool:
+        """Whether the open line has a CR, as a progress bar does, and new text."""
+        return bool(self._rest.strip(b"\r")) and (self._is_redrawn or b"\r" in self._rest)
+
+    def take_progress(self) -> list[Line]:
+        """Return that text as a part of its line."""
+        if not self.has_progress:
+            return []
+        text = self._rest.removesuffix(b"\r")  # a final CR may be half of a CRLF
+        self._rest = self._rest[len(text) :]
+        self._is_redrawn = True
+        return [Line(_text(text), partial=True)]
 
     def close(self) -> list[Line]:
         """Return any unterminated last line and clear the buffer."""
         lines: list[Line] = []
         rest = self._cut(self._rest + self._transcode(b"", final=True), lines)
         self._rest = b""
-        return [*lines, Line(_text(rest))] if rest else lines
+        if rest or self._is_redrawn:
+            lines.append(Line(_text(rest)))
+        self._is_redrawn = False
+        return lines
 
     def _transcode(self, chunk: bytes, *, final: bool = False) -> bytes:
         # The limit counts bytes of UTF-8, in which the decoder's `INVALID` becomes 0xFF.

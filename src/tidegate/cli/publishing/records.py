@@ -29,6 +29,9 @@ CHANNEL_FIELDS = (*SESSION_FIELDS, "tags", "version", "idempotencyKey")
 
 _CHUNK = 64 * 1024
 _LINE_END = re.compile(r"\r\n?|\n")
+_ARRAY_START = re.compile(r"\ufeff?\s*\[\s*(?:[{\]]|$)")
+_ARRAY = "starts a JSON array, but --ndjson needs one object per line; convert it with jq -c '.[]'"
+_INDENTED = "starts an object of several lines, but --ndjson needs one per line; use jq -c ."
 
 
 class BadRecord(ValueError):
@@ -100,7 +103,7 @@ class RecordReader:
         *whole, self._rest = _LINE_END.split(self._rest + text)
         records, problem = self._read(whole)
         if problem is None and _count_bytes(self._rest) > self._limit:
-            problem = self._too_long(self._number + 1)
+            problem = self._too_long(self._number + 1, self._rest)
         return records, problem
 
     def close(self) -> tuple[list[Record], BadRecord | None]:
@@ -125,7 +128,7 @@ class RecordReader:
         number = self._number
         size = _count_bytes(line)
         if size > self._limit:
-            raise self._too_long(number)
+            raise self._too_long(number, line)
         self._check_encoding(line)
         text = line.removeprefix("\ufeff")  # each of several concatenated files may have one
         if self._ndjson:
@@ -152,8 +155,15 @@ class RecordReader:
                 "utf-16-be if it is UTF-16, or --encoding utf-8 to publish them",
             )
 
-    def _too_long(self, number: int) -> BadRecord:
+    def _too_long(self, number: int, line: str) -> BadRecord:
+        if self._ndjson and _starts_array(line):
+            return BadRecord(number, _ARRAY)
         return BadRecord(number, f"is longer than {self._limit} bytes")
+
+
+def _starts_array(text: str) -> bool:
+    """A log line such as ``[INFO] ...`` also starts with a bracket."""
+    return _ARRAY_START.match(text) is not None
 
 
 def _count_bytes(text: str) -> int:
@@ -195,6 +205,10 @@ def unsendable(event: object) -> str | None:
 
 
 def _strict_event(number: int, text: str, fields: Sequence[str]) -> dict[str, Any]:
+    if _starts_array(text):
+        raise BadRecord(number, _ARRAY)
+    if text.strip() == "{":
+        raise BadRecord(number, _INDENTED)
     try:
         value = parse_json(text)
     except ValueError as error:
