@@ -39,7 +39,7 @@ INTERNAL_MEMBERS = {
     "RedisBroker": "combines_publishes",
     "Runs": "stream_following",
     "Runs.start": "rules",
-    "ServerSettings": "has_channels is_guarded on_loopback",
+    "ServerSettings": "is_guarded on_loopback",
     "Session": """
         add_run can_make_room deliveries end expect_drops idle_for load_snapshot note_reuse touch
     """,

@@ -266,14 +266,6 @@ async def test_a_trailing_slash_redirects_and_a_wrong_token_is_reported(page):
         await wait_for_text(page, "#login-error", "the token is invalid")
 
 
-async def test_a_server_without_authentication_says_how_to_enable_the_dashboard(page):
-    with serve_process() as node:
-        await page.goto(f"{node}/dashboard")
-        await wait_for_text(page, "main", "tidegate serve --dev")
-        await expect(page.get_by_label("Token")).to_be_hidden()
-        await audit(page)
-
-
 async def test_the_inspector_shows_events_with_any_timestamp(page):
     times = ["1700000000000", "1700000000000.5", "1700000000000.0"]
     other_numbers = ["1700000000000000", "1700000000123456789", "-9007199254740993"]

@@ -170,7 +170,7 @@ async def test_restart_resyncs_and_delivers_new_epoch_once(watched, how):
             await publish(http, "life", 1, last)
             return created.json()["epoch"]
 
-        with serve_process() as server, proxy_to(server.address) as proxy:
+        with serve_process("--dev") as server, proxy_to(server.address) as proxy:
             first_life = await begin(server, 5)
             await watched.open(proxy.url, "/session/life/events?lastEventId=0")
             await watched.until_tick(5)
@@ -180,7 +180,7 @@ async def test_restart_resyncs_and_delivers_new_epoch_once(watched, how):
             server.process.send_signal(how)
             await watched.until_state("connecting")
             server.process.wait(20)
-            with serve_process(port=server.address[1]) as restarted:
+            with serve_process("--dev", port=server.address[1]) as restarted:
                 assert str(restarted) == str(server)
                 # More than the old life had: a number alone would pass for one of this life.
                 second_life = await begin(restarted, 8)

@@ -40,12 +40,12 @@ def test_drain_stops_the_server(cli):
 @pytest.mark.slow
 def test_pid_file_option_finds_the_server(cli, tmp_path, folder):
     path = tmp_path / "node.pid"
-    with serve_process("--pid-file", str(path)) as url:
+    with serve_process("--dev", "--pid-file", str(path)) as url:
         assert path.read_text().splitlines()[:2] == [str(url.process.pid), str(url)]
         assert cli("drain").returncode == 1
         done = cli("drain", "--pid-file", path, "--port", 1)
         assert (done.returncode, f"belongs to {url}, not to port 1" in done.stderr) == (2, True)
-        second = cli("serve", "--port", 0, "--pid-file", path)
+        second = cli("serve", "--dev", "--port", 0, "--pid-file", path)
         assert second.returncode == 1
         assert "belongs to a running server" in second.stderr
         assert cli("drain", "--pid-file", path).returncode == 0

@@ -111,6 +111,24 @@ def fifo(tmp_path):
 # -- what is published ------------------------------------------------------------------
 
 
+async def test_a_progress_bar_is_published_while_it_runs(served, session_id, tmp_path):
+    bar = "".join(f"\r{number}" for number in range(2000))
+    source = f"""
+import os, time
+for number in range(2000):
+    print(f"\\r{{number}}", end="")
+while not os.path.exists({str(tmp_path / "finish")!r}):
+    time.sleep(0.05)
+"""
+    async with piping(served.url, session_id, python(source), quiet=True) as running:
+        await eventually(lambda: "".join(lines_of(served.pairs(session_id))) == bar)
+        (tmp_path / "finish").touch()
+        assert await ended(running) == 0
+    events = served.pairs(session_id)
+    assert events[-2:] == [out(""), ("exit", {"code": 0})]
+    assert len(events) < 1000
+
+
 def test_lines_of_both_streams_and_the_exit_status_last(served, session_id, cli):
     command = shell("echo one; echo two; echo oops >&2; exit 3")
     done = cli("pipe", f"session/{session_id}", "--", *command, url=served.url)
@@ -560,7 +578,7 @@ def test_channel_events_carry_the_run_id(served, channel, cli):
 
 def test_denied_channel_prevents_the_command(cli, tmp_path):
     marker = tmp_path / "ran"
-    with serve_app(create_app(ServerSettings(port=0))) as url:
+    with serve_app(create_app(ServerSettings(dev=True, port=0))) as url:
         done = cli("pipe", "room:1", "--", "touch", marker, url=url)
     assert done.returncode == 1
     assert "--dev" in done.stderr

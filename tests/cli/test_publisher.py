@@ -129,7 +129,7 @@ async def test_missing_or_wrong_token_fails_immediately(kind):
 
 
 async def test_closed_channels_error_names_server_options(channel):
-    with serve_app(create_app(ServerSettings(port=0))) as url:
+    with serve_app(create_app(ServerSettings(dev=True, port=0))) as url:
         async with ChannelTargetPublisher(url, channel, token="any") as door:
             with pytest.raises(RejectedError, match=r"--token .* --dev"):
                 await door.attach(60.0)

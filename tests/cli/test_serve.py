@@ -52,7 +52,7 @@ def test_serve_applies_options_and_exits_cleanly(tmp_path):
 
 @pytest.mark.slow
 def test_unwritable_stdout_error_is_one_line():
-    done = redirected(">/dev/full", "serve", "--port", "0")
+    done = redirected(">/dev/full", "serve", "--dev", "--port", "0")
     assert (done.returncode, done.stderr) == (
         1,
         "tidegate: stdout cannot be written: No space left on device\n",
@@ -62,7 +62,7 @@ def test_unwritable_stdout_error_is_one_line():
 def test_port_in_use_error_is_one_line(cli):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        done = cli("serve", "--port", port)
+        done = cli("serve", "--dev", "--port", port)
     assert (done.returncode, done.stdout) == (1, "")
     assert done.stderr.startswith(f"tidegate: port {port} of 127.0.0.1 is in use")
     assert done.stderr.count("\n") == 1
@@ -71,20 +71,21 @@ def test_port_in_use_error_is_one_line(cli):
 @pytest.mark.parametrize(
     ("options", "words"),
     [
+        ([], "or pass --dev"),
         (["--host", "0.0.0.0"], "set --token"),
         (["--host", "0.0.0.0", "--token", "x", "--dev"], "--dev is for local use only"),
-        (["--allow-origin", "nonsense"], "is not a valid origin"),
-        (["--allow-origin", "*"], "set --token"),
+        (["--dev", "--allow-origin", "nonsense"], "is not a valid origin"),
+        (["--dev", "--allow-origin", "*"], "set --token"),
         (["--token", "a b"], "--token must be"),
         (["--host", ""], "--host is empty"),
         (["--dev", "--workers", "2"], "--workers 2 needs a shared broker"),
         (["--dev", "--workers", "2", "--data", "d"], "--workers 2 needs a shared broker"),
         (["--port", "70000"], "'--port'"),
         (["--broker", "memory:", "--data", "d"], "--broker and --data are mutually exclusive"),
-        (["--broker", "http://h"], "memory:"),
+        (["--dev", "--broker", "http://h"], "memory:"),
         (["--broker", "nonsense"], "gateway.broker must be the URL of a broker"),
-        (["--data", ""], "gateway.data must be a folder"),
-        (["--data", "/proc/x"], "cannot be created"),
+        (["--data", ""], "gateway.data is empty"),
+        (["--dev", "--data", "/proc/x"], "cannot be created"),
         (["--event-ring-size", "-1"], "'--event-ring-size'"),
     ],
 )
@@ -119,7 +120,7 @@ def test_flags_override_environment_and_file(cli, tmp_path):
         assert '"node":"of-the-environment"' in opened
         assert httpx.post(f"{url}/session", trust_env=False).status_code == 201
         assert httpx.post(f"{url}/session", trust_env=False).status_code == 429
-        second = cli("serve", "--port", "0", "--data", tmp_path / "history")
+        second = cli("serve", "--dev", "--port", "0", "--data", tmp_path / "history")
     # Beside the file, wherever the process was started.
     assert (tmp_path / "history" / "tidegate.sqlite").is_file()
     # A second server cannot use the same folder.
@@ -137,7 +138,7 @@ def test_unusable_data_folder_error_is_one_line(cli, tmp_path, path, words):
     file = tmp_path / path
     file.parent.mkdir(exist_ok=True)
     file.write_text("something else")
-    done = cli("serve", "--port", "0", "--data", tmp_path / "data")
+    done = cli("serve", "--dev", "--port", "0", "--data", tmp_path / "data")
     assert (done.returncode, done.stdout) == (2, "")
     assert words in done.stderr
     assert done.stderr.startswith("tidegate: ")
@@ -149,7 +150,7 @@ def test_unusable_data_folder_error_is_one_line(cli, tmp_path, path, words):
     [
         ("[server]\nprot = 1\n", "there is no key prot; did you mean port?"),
         ('[server]\nport = "x"\n', "server.port must be an integer from 0 to 65535"),
-        ('[server]\nhost = "0.0.0.0"\n', "set --token"),
+        ('[server]\nhost = "0.0.0.0"\n', "replace --dev with --token"),
         ('[gateway]\nbroker = "nosuch://127.0.0.1"\n', "memory:"),
         ("[server", "invalid TOML"),
         (None, "there is no such file"),
@@ -159,14 +160,14 @@ def test_invalid_config_error_is_one_line(cli, tmp_path, content, words):
     file = tmp_path / "tidegate.toml"
     if content is not None:
         file.write_text(content)
-    done = cli("serve", "--port", "0", "--config", file)
+    done = cli("serve", "--dev", "--port", "0", "--config", file)
     assert (done.returncode, done.stdout) == (2, "")
     assert words in done.stderr
     assert done.stderr.count("\n") == 1
 
 
 def test_unknown_variable_error_is_one_line(cli):
-    done = cli("serve", "--port", "0", TIDEGATE__SERVER__PROT="1")
+    done = cli("serve", "--dev", "--port", "0", TIDEGATE__SERVER__PROT="1")
     assert (done.returncode, done.stdout) == (2, "")
     assert "TIDEGATE__SERVER__PROT: there is no key prot" in done.stderr
 
@@ -176,7 +177,7 @@ def test_unknown_variable_error_is_one_line(cli):
 def test_a_missing_server_package_names_the_install_command(package):
     source = f"import sys; sys.modules[{package!r}] = None; from tidegate.cli import main; main()"
     done = subprocess.run(
-        [sys.executable, "-c", source, "serve", "--port", "0"],
+        [sys.executable, "-c", source, "serve", "--dev", "--port", "0"],
         capture_output=True,
         check=False,
         env=environment(),
@@ -189,11 +190,8 @@ def test_a_missing_server_package_names_the_install_command(package):
 
 @pytest.mark.slow
 def test_json_log_format():
-    with serve_process("--event-ring-size", "2000000", "--log-format", "json") as url:
-        # Without a token or --dev, sessions are open and channels are closed.
+    with serve_process("--dev", "--event-ring-size", "2000000", "--log-format", "json") as url:
         assert httpx.post(f"{url}/session", trust_env=False).status_code == 201
-        answer = httpx.get(f"{url}/v1/channels", trust_env=False)
-        assert (answer.status_code, answer.json()["code"]) == (401, "unauthorized")
         url.terminate()
         told = [json.loads(line) for line in url.lines if line.startswith("{")]
     assert len(told) == len(url.lines) - 1

@@ -140,7 +140,7 @@ def test_missing_session_fails_unless_create(cli, served, session_id):
 
 @contextmanager
 def server_on(port):
-    app = create_app(ServerSettings(port=port, gateway=GatewayConfig(retry_ms=100)))
+    app = create_app(ServerSettings(dev=True, port=port, gateway=GatewayConfig(retry_ms=100)))
     with serve_app(app, listener=socket.create_server(("127.0.0.1", port))) as url:
         yield Served(url, app)
 
@@ -171,7 +171,7 @@ def test_waits_for_session_after_server_restart(session_id):
 
 @contextmanager
 def first_server(port, session_id):
-    app = create_app(ServerSettings(port=port, gateway=GatewayConfig(retry_ms=100)))
+    app = create_app(ServerSettings(dev=True, port=port, gateway=GatewayConfig(retry_ms=100)))
     ready = threading.Event()
 
     async def once_ready(scope, receive, send):

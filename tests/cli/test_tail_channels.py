@@ -113,7 +113,7 @@ def test_channels_that_are_not_served_are_named(cli):
 
 
 def test_closed_channels_error_names_server_options(cli):
-    with serve_app(create_app(ServerSettings(port=0))) as url:
+    with serve_app(create_app(ServerSettings(dev=True, port=0))) as url:
         done = cli("tail", "room:1", "--token", "any", url=url)
     assert done.returncode == 1
     assert "--token TOKEN" in done.stderr

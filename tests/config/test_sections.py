@@ -52,8 +52,8 @@ def test_namespace_options_have_the_names_and_defaults_of_a_namespace():
 def test_server_defaults_match_settings_and_sessions():
     given = msgspec.structs.asdict(ServerConfig())
     refusal = given.pop("refusal")
-    settings = ServerSettings(**given)
-    assert settings == ServerSettings()
+    settings = ServerSettings(**given | {"token": "t"})
+    assert settings == ServerSettings(token="t")
     assert refusal == signature(Sessions).parameters["refusal"].default
 
 

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.server
 @pytest.fixture(scope="module")
 def server():
     """A process of ``tidegate serve``."""
-    with serve_process("--event-ring-size", "1000") as served:
+    with serve_process("--dev", "--event-ring-size", "1000") as served:
         yield served
 
 

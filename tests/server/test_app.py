@@ -13,7 +13,7 @@ class Served:
     """An app in its lifespan, and a client of it."""
 
     def __init__(self, **settings):
-        self.app = create_app(ServerSettings(**settings))
+        self.app = create_app(ServerSettings(**{"dev": "token" not in settings} | settings))
 
     async def __aenter__(self):
         self.lifespan = self.app.router.lifespan_context(self.app)
@@ -66,8 +66,6 @@ async def test_channels_are_served_beside_sessions_and_drain_with_them():
 
 
 async def test_channels_require_configured_access():
-    async with Served() as served:
-        refused(await served.client.get("/v1/stream?channel=room:1"), 401, "unauthorized")
     async with Served(token="t") as served:
         refused(await served.client.get("/v1/channels"), 401, "unauthorized")
         headers = {"Authorization": "Bearer t"}
@@ -91,14 +89,7 @@ async def test_index_page_is_served():
         answer = await served.client.get("/")
         assert answer.headers["content-type"].startswith("text/html")
         assert "/v1/stream" in answer.text
-
-
-@pytest.mark.parametrize(("settings", "is_enabled"), [({}, False), ({"dev": True}, True)])
-async def test_index_page_links_the_dashboard_or_says_how_to_enable_it(settings, is_enabled):
-    async with Served(**settings) as served:
-        text = (await served.client.get("/")).text
-    assert ('href="dashboard"' in text) == is_enabled
-    assert ("--dev" not in text) == is_enabled
+        assert 'href="dashboard"' in answer.text
 
 
 @pytest.mark.parametrize("path", ["/nothing", "/session/", "/v2/stream", "/login"])
@@ -236,7 +227,7 @@ async def test_another_origin_is_not_allowed(origin):
 
 
 def test_streams_and_drains_under_a_real_server():
-    app = create_app(ServerSettings())
+    app = create_app(ServerSettings(dev=True))
     with serve_app(app) as url, httpx.Client(base_url=url, trust_env=False) as client:
         client.post("/session", json={"sessionId": "a"})
         with open_stream(url.address, "/session/a/events") as stream:

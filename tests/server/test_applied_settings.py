@@ -14,7 +14,7 @@ from tidegate.server import ServerSettings, create_app
 
 def build_app(tmp_path, text):
     (path := tmp_path / "tidegate.toml").write_text(text)
-    return create_app(ServerSettings.from_config(load_config(path, environ={})))
+    return create_app(ServerSettings.from_config(load_config(path, environ={}), dev=True))
 
 
 def test_stream_and_body_settings_apply_to_sessions(tmp_path):

@@ -41,7 +41,7 @@ class Visitor:
             signal.pthread_kill(threading.main_thread().ident, self.number)
 
     def serve(self, **settings):
-        code = serve(ServerSettings(port=0, **settings), announce=self)
+        code = serve(ServerSettings(port=0, dev=True, **settings), announce=self)
         self.thread.join(20)
         if self.failure is not None:
             raise self.failure
@@ -79,14 +79,13 @@ def test_the_collector_is_tuned_only_while_serving():
 @pytest.mark.slow
 @pytest.mark.server
 def test_output_has_banner_but_no_access_log():
-    with serve_process() as url:
+    with serve_process("--dev") as url:
         httpx.post(f"{url}/session", json={"sessionId": "a"}, trust_env=False)
         with open_stream(url.address, "/session/a/events") as stream:
             read_until(stream, b"retry: ")
         assert url.terminate() == 0
         first, second, *others = url.lines
         assert second.endswith(f"dashboard: {url}/dashboard\n")
-        assert "--dev or --token" in second
         assert first == f"Tidegate serves {url}\n"
         assert [line for line in others if "signal 15" not in line] == []
 
@@ -100,7 +99,7 @@ def test_announce_failure_stops_the_server_cleanly(caplog):
         raise Unsayable(line)
 
     with pytest.raises(Unsayable, match="Tidegate serves"):
-        serve(ServerSettings(port=0), announce=announce)
+        serve(ServerSettings(dev=True, port=0), announce=announce)
     assert caplog.records == []
 
 
@@ -114,7 +113,7 @@ def test_other_names_of_loopback_are_served(host):
 
 
 def test_the_kernels_buffer_is_bounded():
-    listener = _bind(ServerSettings(port=0))
+    listener = _bind(ServerSettings(dev=True, port=0))
     with (
         listener,
         socket.create_connection(listener.getsockname()),
@@ -152,13 +151,13 @@ def test_an_address_that_cannot_be_bound_is_refused_with_advice(monkeypatch, cod
 
     monkeypatch.setattr(socket.socket, "bind", bind)
     with pytest.raises(ServeError, match=advice):
-        serve(ServerSettings(port=80))
+        serve(ServerSettings(dev=True, port=80))
 
 
 def test_missing_uvloop_names_the_extra(monkeypatch):
     monkeypatch.setitem(sys.modules, "uvloop", None)
     with pytest.raises(MissingExtra, match=r"pip install 'tidegate\[server\]'"):
-        serve(ServerSettings(port=0))
+        serve(ServerSettings(dev=True, port=0))
 
 
 def fail_lifespan(monkeypatch, error, *, at_start):
@@ -175,7 +174,7 @@ def fail_lifespan(monkeypatch, error, *, at_start):
 def test_failed_startup_returns_status_3(monkeypatch, caplog):
     fail_lifespan(monkeypatch, RuntimeError("of the lifespan"), at_start=True)
     announced = []
-    assert serve(ServerSettings(port=0), announce=announced.append) == 3
+    assert serve(ServerSettings(dev=True, port=0), announce=announced.append) == 3
     assert announced == []
     assert "of the lifespan" in caplog.text
 
@@ -185,7 +184,7 @@ def test_user_error_at_startup_is_raised_unlogged(monkeypatch, caplog):
     fail_lifespan(monkeypatch, BrokerUnavailable("the file is locked"), at_start=True)
     announced = []
     with pytest.raises(BrokerUnavailable, match="the file is locked"):
-        serve(ServerSettings(port=0), announce=announced.append)
+        serve(ServerSettings(dev=True, port=0), announce=announced.append)
     assert announced == []
     assert caplog.records == []
 
@@ -204,7 +203,7 @@ def test_older_uvicorn_startup_failure_returns_status_3(monkeypatch):
 
     monkeypatch.setattr("tidegate.server.run.uvicorn.Server.startup", startup)
     announced = []
-    assert serve(ServerSettings(port=0), announce=announced.append) == 3
+    assert serve(ServerSettings(dev=True, port=0), announce=announced.append) == 3
     assert announced == []
 
 
@@ -218,7 +217,7 @@ def test_signal_before_uvicorn_handlers_stops_server(monkeypatch):
         server.started = True
 
     monkeypatch.setattr("tidegate.server.run.uvicorn.Server.run", run)
-    assert serve(ServerSettings(port=0)) == 0
+    assert serve(ServerSettings(dev=True, port=0)) == 0
     assert stopped == [True]
 
 
@@ -232,7 +231,7 @@ def test_non_main_thread_installs_no_handlers(monkeypatch):
         server.started = True
 
     monkeypatch.setattr("tidegate.server.run.uvicorn.Server.run", run)
-    thread = threading.Thread(target=lambda: seen.append(serve(ServerSettings(port=0))))
+    thread = threading.Thread(target=lambda: seen.append(serve(ServerSettings(dev=True, port=0))))
     thread.start()
     thread.join(20)
     assert seen == [before, 0]
@@ -247,7 +246,7 @@ def test_non_main_thread_installs_no_handlers(monkeypatch):
     "number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)]
 )
 def test_a_signal_closes_a_hundred_streams_including_a_stalled_one(number):
-    with serve_process() as url, httpx.Client(base_url=url, trust_env=False) as client:
+    with serve_process("--dev") as url, httpx.Client(base_url=url, trust_env=False) as client:
         client.post("/session", json={"sessionId": "busy"})
         client.post("/session", json={"sessionId": "idle"})
         stalled = open_stream(url.address, "/session/busy/events", receive_buffer=4096)

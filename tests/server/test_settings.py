@@ -6,9 +6,9 @@ from tidegate.server import ServerSettings
 
 
 def test_defaults_bind_to_loopback():
-    settings = ServerSettings()
+    settings = ServerSettings(token="t")
     assert (settings.host, settings.port, settings.event_ring_size) == ("127.0.0.1", 8765, 8000)
-    assert (settings.token, settings.dev, settings.allow_origins) == (None, False, ())
+    assert (settings.token, settings.dev, settings.allow_origins) == ("t", False, ())
     assert settings.on_loopback
 
 
@@ -34,7 +34,9 @@ def test_defaults_bind_to_loopback():
     ],
 )
 def test_valid_settings_are_accepted(options):
-    settings = ServerSettings(**options)
+    settings = ServerSettings(
+        **{"token": None if {"dev", "access"} & {*options} else "t"} | options
+    )
     assert {name: getattr(settings, name) for name in options} == options
 
 
@@ -55,14 +57,15 @@ def test_valid_settings_are_accepted(options):
         ({"token": "a b"}, "visible ASCII"),
         ({"token": "é"}, "visible ASCII"),
         ({"token": "a\n"}, "visible ASCII"),
+        ({}, "set --token .* or pass --dev"),
         ({"host": "0.0.0.0"}, "set --token"),
         ({"host": "192.168.0.1"}, "set --token"),
         ({"host": "0.0.0.0", "access": AccessConfig(ticket_key="k" * 32)}, "configure .access."),
         ({"host": "0.0.0.0", "dev": True}, "--dev is for local use only"),
         ({"host": "0.0.0.0", "dev": True, "token": "t"}, "--dev is for local use only"),
-        ({"allow_origins": ("*",)}, "set --token"),
-        ({"allow_origins": ("a.example",)}, "is not a valid origin"),
-        ({"allow_origins": ("https://a.example/",)}, "is not a valid origin"),
+        ({"allow_origins": ("*",), "dev": True}, "set --token"),
+        ({"allow_origins": ("a.example",), "dev": True}, "is not a valid origin"),
+        ({"allow_origins": ("https://a.example/",), "dev": True}, "is not a valid origin"),
     ],
 )
 def test_invalid_settings_are_rejected_with_advice(options, advice):
@@ -85,7 +88,7 @@ def test_flags_override_config():
     assert settings.gateway.broker_url == "sqlite:///d/tidegate.sqlite"
     assert settings.gateway.node == "n"
     assert [namespace.history_size for namespace in settings.namespaces] == [5]
-    assert ServerSettings.from_config(load_config(environ={})) == ServerSettings()
+    assert ServerSettings.from_config(load_config(environ={}), dev=True) == ServerSettings(dev=True)
 
 
 def test_invalid_config_is_rejected_with_advice():
@@ -99,5 +102,5 @@ def test_the_token_is_not_shown():
 
 
 def test_a_ring_that_is_too_large_is_clamped_with_a_warning(caplog):
-    assert ServerSettings(event_ring_size=1_000_001).event_ring_size == 1_000_000
+    assert ServerSettings(dev=True, event_ring_size=1_000_001).event_ring_size == 1_000_000
     assert "--event-ring-size 1000001 is more than the maximum; 1000000 is used" in caplog.text

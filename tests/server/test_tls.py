@@ -16,11 +16,11 @@ def files(tmp_path):
 
 
 def test_no_certificate_gives_no_tls_options():
-    assert tls_options(ServerSettings()) == {}
+    assert tls_options(ServerSettings(dev=True)) == {}
 
 
 def test_certificate_and_key_become_options(files):
-    options = tls_options(ServerSettings(**files))
+    options = tls_options(ServerSettings(dev=True, **files))
     assert options == {"ssl_certfile": files["tls_cert"], "ssl_keyfile": files["tls_key"]}
 
 
@@ -46,7 +46,7 @@ def test_files_that_cannot_be_used_are_named(files, tmp_path, spoil):
     (tmp_path / "other").mkdir()
     spoil(tmp_path / "key.pem")
     with pytest.raises(ServeError, match=r"--tls-key '.*key\.pem' cannot be used: ."):
-        tls_options(ServerSettings(**files))
+        tls_options(ServerSettings(dev=True, **files))
 
 
 def test_http2_without_zttp_names_the_extra(files, monkeypatch):
@@ -54,4 +54,4 @@ def test_http2_without_zttp_names_the_extra(files, monkeypatch):
     for name in ("tidegate.stream._uvicorn.http2", "uvicorn.protocols.http.zttp_h2_impl"):
         monkeypatch.delitem(sys.modules, name, raising=False)
     with pytest.raises(MissingExtra, match=r"zttp .* pip install 'tidegate\[http2\]'"):
-        tls_options(ServerSettings(**files, http2=True))
+        tls_options(ServerSettings(dev=True, **files, http2=True))

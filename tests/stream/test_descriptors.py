@@ -71,7 +71,7 @@ def test_unlimited_returns_none(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.server
 def test_serve_raises_its_descriptor_limit():
-    serve = shlex.join([sys.executable, "-m", "tidegate", "serve", "--port", "0"])
+    serve = shlex.join([sys.executable, "-m", "tidegate", "serve", "--dev", "--port", "0"])
     with serve_command("/bin/sh", "-c", f"ulimit -n 900; ulimit -Sn 300; exec {serve}") as url:
         limits = Path(f"/proc/{url.process.pid}/limits").read_text(encoding="ascii")
     (line,) = [line for line in limits.splitlines() if line.startswith("Max open files")]

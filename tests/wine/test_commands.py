@@ -20,9 +20,9 @@ routing = [{ pattern = "order.*", transports = ["outbox", "redis_stream"] }]
 
 
 def test_serve_replays_a_session(tidegate, port, http):
-    server = tidegate("serve", "--port", port)
+    server = tidegate("serve", "--dev", "--port", port)
     server.expect("Tidegate serves")
-    assert "is in use" in tidegate("serve", "--port", port).finish(1)
+    assert "is in use" in tidegate("serve", "--dev", "--port", port).finish(1)
     tidegate("publish", "session/build", "step", '"link"', "--url", http.base_url).finish()
     tail = tidegate("tail", "session/build", "--from-start", "--url", http.base_url)
     tail.expect("link")

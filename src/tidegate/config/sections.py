@@ -27,13 +27,14 @@ from tidegate.config.section import Section
 
 _MIB: Final = 1024 * 1024
 _MAX_BYTES: Final = 1024 * _MIB
+_CLAIM: Final = string("a string of 1 to 1,024 characters", r"[^\0]{1,1024}")
 
 
 class ServerConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The ``[server]`` section, for ``tidegate serve``. Durations are in seconds."""
 
     host: Annotated[str, string("an address or a host name", r"[^\s/]{1,255}")] = "127.0.0.1"
-    """The address to bind. Anything but loopback needs a token or ``[access]``."""
+    """The address to bind."""
     port: Annotated[int, integer(0, 65535)] = 8765
     """The port to bind; 0 takes a free one."""
     workers: Annotated[int, integer(1, 256)] = 1
@@ -53,7 +54,7 @@ class ServerConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     assets.
     """
     dev: Annotated[bool, boolean()] = False
-    """Disables authentication for local clients and pages, in all namespaces. Loopback only."""
+    """Gives full access without authentication, also to a proxy's clients. Loopback only."""
     allow_origins: Annotated[
         tuple[str, ...], strings('a list of origins such as "https://app.example"', r"[!-~]{1,512}")
     ] = ()
@@ -186,9 +187,9 @@ class AccessConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         str | None, string("an http URL", r"https?://[!-~]{1,2048}", secret=True)
     ] = None
     """The issuer's JWKS URL, instead of ``jwt_key``."""
-    issuer: Annotated[str | None, string("a string", r"[^\0]{1,1024}")] = None
+    issuer: Annotated[str | None, _CLAIM] = None
     """The required ``iss`` claim. If unset, any issuer is accepted."""
-    audience: Annotated[str | None, string("a string", r"[^\0]{1,1024}")] = None
+    audience: Annotated[str | None, _CLAIM] = None
     """The required ``aud`` claim. If unset, a token must not have that claim."""
     leeway: Annotated[float, duration(zero=True)] = 0.0
     """The tolerated clock skew of the issuer."""

@@ -12,7 +12,6 @@ Module                  Part
 ``logs.py``             Log formats, and limits on repeated messages
 ``guard.py``            Checks a request's Host, Origin and token
 ``hosts.py``            Parses and compares Host and Origin headers
-``forwarding.py``       Recognizes a request that a proxy has forwarded
 ``fast_path.py``        Serves streams and publishes directly, past uvicorn and the router
 ``publish_batches.py``  Stores concurrent single publishes with one call to the broker
 ``pages.py``            The index and login pages

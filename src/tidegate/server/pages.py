@@ -41,11 +41,6 @@ _CHANNELS: Final = """<p><code>GET /v1/stream?channel=room:1</code> streams chan
 <p><a href="dashboard">Open the dashboard</a></p>
 """
 
-_NO_CHANNELS: Final = """<p>Channels (<code>/v1/stream</code>) and the dashboard are disabled,
-because no authentication is configured. Restart with <code>tidegate serve --dev</code> to allow
-all local clients, or with <code>--token TOKEN</code>.</p>
-"""
-
 _LOGIN: Final = """<h1>Tidegate</h1>
 <form><label>Token <input type="password" autocomplete="current-password" autofocus></label>
 <button>Log in</button> <output></output></form>
@@ -61,10 +56,9 @@ document.forms[0].onsubmit = async (event) => {
 """
 
 
-def index_page(*, has_channels: bool = True) -> Response:
+def index_page() -> Response:
     """Return the page at ``/``."""
-    body = _INDEX + (_CHANNELS if has_channels else _NO_CHANNELS)
-    return HTMLResponse(_PAGE.format(body=body), headers=_HEADERS)
+    return HTMLResponse(_PAGE.format(body=_INDEX + _CHANNELS), headers=_HEADERS)
 
 
 def login_page() -> Response:

@@ -109,8 +109,7 @@ def serve(settings: ServerSettings, *, announce: Callable[[str], object] | None 
 
         def on_ready() -> None:
             (announce or _print_ready)(f"Tidegate serves {url}")
-            advice = "" if settings.has_channels else "use --dev or --token for channels and the "
-            _log.info("%sdashboard: %s/dashboard", advice, url)
+            _log.info("dashboard: %s/dashboard", url)
 
         if settings.workers == 1:
             return run(on_ready)

@@ -40,9 +40,9 @@ class ServerSettings:
     event_ring_size: int = 8000
     """Events that each session keeps for replay, capped at 1,000,000."""
     token: str | None = field(default=None, repr=False)
-    """Bearer token with full access. Binding beyond loopback requires this or `access`."""
+    """Bearer token with full access. The server needs this, `access` or `dev`."""
     dev: bool = False
-    """Development mode, which allows pages from any loopback origin."""
+    """Gives full access without authentication, also to pages from any loopback origin."""
     allow_origins: tuple[str, ...] = ()
     """Origins allowed by CORS, or ``*`` for any."""
     tls_cert: str | None = None
@@ -127,11 +127,6 @@ class ServerSettings:
         """Whether authentication is configured."""
         return self.token is not None or self.access.is_set
 
-    @property
-    def has_channels(self) -> bool:
-        """Whether any client can use the routes under ``/v1``, which the dashboard needs too."""
-        return self.is_guarded or self.dev
-
     def _check_token(self) -> None:
         if self.token is not None and not (
             self.token
@@ -140,18 +135,20 @@ class ServerSettings:
             and " " not in self.token
         ):
             raise ServeError("--token must be visible ASCII without spaces, and not empty")
-        if self.on_loopback:
-            return
-        if self.dev:
+        if self.dev and not self.on_loopback:
             raise ServeError(
                 f"--dev is for local use only, but {self.host} is reachable from other machines; "
                 "bind --host 127.0.0.1, or replace --dev with --token"
             )
-        if not self.is_guarded:
-            raise ServeError(
-                f"{self.host} is reachable from other machines without authentication; "
-                "set --token (or TIDEGATE_TOKEN), configure [access], or bind --host 127.0.0.1"
-            )
+        if self.dev or self.is_guarded:
+            return
+        remedy = "pass --dev to give full access to everyone who can reach it"
+        if not self.on_loopback:
+            remedy = "bind --host 127.0.0.1 and pass --dev"
+        raise ServeError(
+            "the server has no authentication; set --token (or TIDEGATE_TOKEN), configure "
+            f"[access], or {remedy}"
+        )
 
     def _check_origins(self) -> None:
         for origin in self.allow_origins:

@@ -57,7 +57,6 @@ FIXES: Final = {
 }
 _ERROR_FIXES: Final = {
     "host_not_allowed": "Start the server with --allow-origin and the proxy's public origin.",
-    "proxy_not_allowed": "Start the server with --token, or configure [access].",
     "unknown_namespace": "Pass a --channel in a configured namespace, such as room:doctor.",
     "access_denied": _ACCESS_FIX,
     "broker_unavailable": "Restore the node's connection to its broker.",

@@ -141,11 +141,6 @@ function showLogin(error) {
   byId("login").token.focus();
 }
 
-function showDisabled() {
-  byId("disabled").hidden = false;
-  setText(byId("status"), "Disabled");
-}
-
 function start() {
   stream?.close();
   stream = connect("v1/dashboard/stream", {
@@ -186,6 +181,5 @@ const hint = await fetch("dashboard/login-hint", { signal: AbortSignal.timeout(5
 if (hint.publish) {
   setText(byId("publish-hint"), `You can publish only to ${hint.publish} channels.`);
 }
-if (hint.disabled) showDisabled();
-else if (hint.required && !getToken()) showLogin({ status: 401 });
+if (hint.required && !getToken()) showLogin({ status: 401 });
 else start();
