@@ -3,7 +3,7 @@
 import cProfile
 import json
 from collections import OrderedDict, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Annotated, Any, NamedTuple, TypedDict
@@ -81,6 +81,19 @@ class Login(pydantic.BaseModel):
         return email[:1]
 
 
+@dataclass
+class Page[T]:
+    item: T
+
+
+class Post(pydantic.BaseModel):
+    author: Author
+
+
+class Author(pydantic.BaseModel):
+    name: str
+
+
 type Members = list[Public]
 type Reference[T] = int
 ACCOUNT = Private(**ROW)
@@ -123,6 +136,11 @@ def assign(hint, value):
         (dict[str, Any], {"team": ASSIGNED}, {"team": {"owner": ANN}}),
         (pydantic.SerializeAsAny[pydantic.BaseModel], ASSIGNED, {"owner": ANN}),
         (Public, [ACCOUNT], [ANN]),
+        (Generator[Public], (member for member in [ACCOUNT]), [ANN]),
+        (Page[Public], Page(ROW), {"item": ANN}),
+        (Post, Post.model_construct(author=ROW), {"author": ANN}),
+        (pydantic.RootModel[Members], [ROW | {"name": None}], [{"name": None}]),
+        (Login, {"name": "Ann", "email": 5, "token": "a"}, ANN),
         (Public, Stranger(**ROW), ANN),
         (Public | Bot, Stranger(**ROW), ANN),
         (Card, Stranger(**ROW), ANN),
@@ -130,8 +148,15 @@ def assign(hint, value):
         (Login, ROW, ANN | {"token": None, "email": "", "manager": None}),
         (
             Login,
-            {"name": None, "token": "a", "note": "b", "email": "c", "manager": ACCOUNT, "other": 1},
-            {"name": None, "manager": ANN},
+            {
+                "name": None,
+                "token": "a",
+                "note": "b",
+                "email": "cat",
+                "manager": ACCOUNT,
+                "other": 1,
+            },
+            {"name": None, "email": "c", "manager": ANN},
         ),
     ],
 )
@@ -184,6 +209,47 @@ def test_a_serializer_may_cut_a_cycle():
     assert publish(root) == {"parent": None}
 
 
+def test_a_graph_that_a_serializer_cuts_is_visited_once():
+    class Member(pydantic.BaseModel):
+        friends: list[Member] = []
+
+        @pydantic.field_serializer("friends", mode="wrap")
+        def count(self, friends, _):
+            return len(friends)
+
+    members = [Member() for _ in range(30)]
+    for member in members:
+        member.friends.extend(members)
+    assert publish(members[0]) == {"friends": 30}
+
+
+class Block(TypedDict):
+    text: str
+
+
+class Message(TypedDict):
+    content: str | Iterable[Block]
+
+
+@event("chat.saved")
+class Chat(pydantic.BaseModel):
+    messages: list[Message]
+
+
+async def test_an_iterable_in_a_union_keeps_its_items():
+    chat = {"messages": [{"content": "Hi"}, {"content": [{"text": "Hello"}]}]}
+    assert publish(Chat(**chat)) == chat
+    received = []
+    async with EventBus() as bus:
+
+        @bus.on("chat.saved")
+        async def keep(data: dict):
+            received.append(data)
+
+        await bus.publish(Chat(**chat))
+    assert received == [chat]
+
+
 async def test_a_protocols_chunk_sends_only_the_declared_fields():
     chunk = pydantic.create_model("Chunk", type=str, data=Public)
     async with node() as runs:
@@ -230,6 +296,18 @@ async def test_only_a_handler_needs_values_of_the_declared_types(tmp_path, loss,
         for published in step, RawEvent("training.ended", {"steps": [step]}):
             with pytest.raises(UnknownPayload):
                 await bus.publish(published)
+
+
+def test_a_null_may_stand_beside_a_generic_class_or_a_dict_with_declared_keys():
+    @event("training.paged")
+    @dataclass
+    class Paged:
+        page: Page[Card]
+        step: Step
+
+    sent = publish(Paged(Page(Card(**ANN)), Step(None, ANN)))
+    assert sent == {"page": {"item": ANN}, "step": {"loss": None, "member": ANN}}
+    assert "private" not in str(publish(Paged(Page(Account(**ROW)), Step(None))))
 
 
 @pytest.mark.parametrize("member", [Account(**ROW), ROW, [Account(**ROW)]])

@@ -281,6 +281,7 @@ def test_an_annotation_chooses_the_fields(site, annotation, value, expected):
         (list[Public], msgspec.Raw(msgspec.json.encode([ROW])), "does not fit"),
         (dict[str, Any] | Public, ROW, "would be sent whole"),
         (dict[str, Any] | PublicKeys, ROW | {"id": None}, "would be sent whole"),
+        (dict | pydantic.create_model("User", id=int, bio=str | None), ROW, "would be sent whole"),
         (list[dict] | list[Public], [ROW], "would be sent whole"),
         (list[Any | Public], [Private(**ROW)], "would be sent whole"),
         (Any | Public, Private(**ROW), "would be sent whole"),
@@ -336,6 +337,11 @@ def test_an_iterable_in_a_union_keeps_its_items(site):
     expected = [{"content": "Hi"}, {"content": [ANN, ANN]}]
     assert site.evaluate(list[Message], lambda: messages) == expected
     assert site.evaluate(None, lambda: messages, response_model=list[Message]) == expected
+    for annotation in list[Message], None:
+        assert site.evaluate(annotation, lambda: [Message(**m) for m in messages]) == expected
+    used = Message(content=[ANN])
+    list(used.content)
+    assert site.evaluate(Message, lambda: used) == FAILED
 
 
 class Role(enum.Enum):

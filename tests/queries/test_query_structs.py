@@ -157,6 +157,7 @@ TAGGED = {"type": "member", "id": 1, "fullName": "Ann"}
         (Sparse, Sparse(1, Account(**ROW), 2), {"id": 1, "owner": ANN, "note": 2}),
         (Outcome[int], Outcome(ROW), {"value": ANN}),
         (list[Member], [Member("1", None)], [{"id": 1, "name": None}]),
+        (list[Member], [Account(1, None, "private")], [{"id": 1, "name": None}]),
         (list[Attrs], [Attrs(1, None)], [{"id": 1, "name": None}]),
         (Team, Team(None, [Account(**ROW)]), {"id": None, "members": [ANN]}),
         (list[Member], ROW, FAILED),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from annotationlib import Format, ForwardRef
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from functools import cached_property, lru_cache
 from itertools import chain, repeat
 from types import NoneType
@@ -44,6 +44,7 @@ class Declared:
         classes = [(get_origin(member) or member, get_args(member)) for member in members]
         classes = [(cls, arguments) for cls, arguments in classes if isinstance(cls, type)]
         self._members = members
+        self._arguments = dict(classes)
         self._mappings = [pair for pair in classes if _is_mapping(pair[0])]
         self._collections = [pair for pair in classes if _list_collections(pair[0])]
         self._values: dict[object, Declared] = {}  # filled on demand, by a `TypedDict`'s key
@@ -57,7 +58,7 @@ class Declared:
         self.collections = tuple(
             builtin for cls, _ in self._collections for builtin in _list_collections(cls)
         )
-        self.is_lazy = any(cls is Iterable for cls, _ in classes)
+        self.is_lazy = any(cls in (Iterable, Generator) for cls, _ in classes)
 
     @cached_property
     def chooses_fields(self) -> bool:
@@ -79,6 +80,11 @@ class Declared:
             hints += [arguments[-1] if arguments else Any for _, arguments in self._mappings]
             self._values[name] = self._create_inner(hints)
         return self._values[name]
+
+    def bind_parameters(self, cls: type) -> dict[Any, Any]:
+        """Return the type arguments that a generic class has here, by their parameters."""
+        parameters = getattr(cls, "__parameters__", ())
+        return dict(zip(parameters, self._arguments.get(cls, ()), strict=False))
 
     @cached_property
     def _items(self) -> list[Declared]:
@@ -104,7 +110,9 @@ def list_members(hint: Any) -> Iterator[Any]:
     elif origin is Annotated:
         yield from list_members(get_args(hint)[0])
     elif isinstance(origin or hint, TypeAliasType):
-        yield from list_members(_expand_alias(origin or hint, get_args(hint)))
+        alias = origin or hint
+        arguments = dict(zip(alias.__type_params__, get_args(hint), strict=False))
+        yield from list_members(substitute(alias.__value__, arguments))
     elif isinstance(hint, NewType):
         yield from list_members(hint.__supertype__)
     elif hint is not NoneType:
@@ -136,18 +144,19 @@ def list_names(cls: type) -> Iterable[str]:
     return getattr(cls, "__struct_fields__", ())
 
 
-def _expand_alias(alias: Any, arguments: tuple[Any, ...]) -> Any:
-    value = alias.__value__
-    given = dict(zip(alias.__type_params__, arguments, strict=False))
-    if isinstance(value, TypeVar):
-        return given.get(value, value)
-    if not given or not get_origin(value) or not value.__parameters__:
-        return value
-    return value[tuple(given.get(parameter, parameter) for parameter in value.__parameters__)]
+def substitute(hint: Any, arguments: dict[Any, Any]) -> Any:
+    """Replace the type variables in an annotation."""
+    if isinstance(hint, TypeVar):
+        return arguments.get(hint, hint)
+    if not arguments or not get_origin(hint) or not hint.__parameters__:
+        return hint
+    return hint[tuple(arguments.get(parameter, parameter) for parameter in hint.__parameters__)]
 
 
 def _collect_hints(cls: Any) -> dict[Any, Any]:
     """Return the annotation of each field, with pydantic's options as its metadata."""
+    if _is_pydantic_model(cls) and getattr(cls, "__pydantic_fields__", None):
+        cls.model_rebuild(raise_errors=False)  # if only a parent has resolved its annotations
     if fields := getattr(cls, "__pydantic_fields__", None):
         return {
             name: Annotated[field.annotation, field, *field.metadata]
@@ -162,6 +171,8 @@ def _collect_hints(cls: Any) -> dict[Any, Any]:
 
 
 def _list_item_hints(cls: type, arguments: tuple[Any, ...]) -> list[Any]:
+    if cls is Generator:
+        arguments = arguments[:1]
     if _is_record(cls):
         arguments = tuple(read_hints(cls).values())
     return [argument for argument in arguments if argument is not Ellipsis] or [Any]
@@ -169,6 +180,8 @@ def _list_item_hints(cls: type, arguments: tuple[Any, ...]) -> list[Any]:
 
 def _list_collections(cls: type) -> list[type]:
     """Return the built-in collections that are as good as a class."""
+    if cls is Generator:
+        cls = Iterable
     if cls.__module__ == "collections.abc":
         return [builtin for builtin in COLLECTIONS if issubclass(builtin, cls)]
     return [builtin for builtin in COLLECTIONS if issubclass(cls, builtin)]

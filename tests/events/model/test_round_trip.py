@@ -57,6 +57,10 @@ class Color(Enum):
     RED = "red"
 
 
+class Light(Enum):
+    RED = "red"
+
+
 class Level(Enum):
     LOW = 1
 
@@ -138,6 +142,7 @@ def build(hint, value):
         (Decimal | str, "007", "$.value"),
         (Decimal | str, "7", "$.value"),
         (str | Decimal, Decimal(7), "$.value"),
+        (list[Color | Light], [Light.RED], "$.value[0]"),
         (str | bytes, b"7", "$.value"),
         (Annotated[int | str, PlainSerializer(str)], 7, "$.value"),
         (Annotated[Level | str, PlainSerializer(lambda level: "1")], Level.LOW, "$.value"),

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import sqlalchemy as sa
 
+from tidegate._internal.core_schemas import is_pydantic_model
 from tidegate.queries.errors import ResultError, describe_exception
-from tidegate.queries.models.core_schemas import is_pydantic_model
 from tidegate.queries.serialization import rows
 
 if TYPE_CHECKING:

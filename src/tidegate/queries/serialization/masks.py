@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate._internal import core_schemas
 from tidegate.queries.errors import ResultError
-from tidegate.queries.models import core_schemas
 from tidegate.queries.serialization import rows
 
 if TYPE_CHECKING:
-    from tidegate.queries.models.core_schemas import Node
+    from tidegate._internal.core_schemas import Node
 
 _WHOLE: Final = ""
 """The key of the masks that may change any field."""

@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.queries.models import core_schemas
+from tidegate._internal import core_schemas
 from tidegate.queries.serialization import rows
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from tidegate.queries.models.core_schemas import Node
+    from tidegate._internal.core_schemas import Node
 
 _ANY: Final = {"type": "any"}
 _REDUCED: Final = {"type": "reduced"}

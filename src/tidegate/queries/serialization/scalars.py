@@ -10,14 +10,14 @@ from enum import Enum
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.queries.models import core_schemas
+from tidegate._internal import core_schemas
 from tidegate.queries.serialization import contents, rows
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from tidegate._internal.core_schemas import Node
     from tidegate.queries.models.compiling import Model
-    from tidegate.queries.models.core_schemas import Node
 
 _PLAIN: Final = frozenset(
     {

@@ -81,6 +81,29 @@ def rewrite(part: Any, change: Callable[[Node], Node]) -> Any:
     return changed if reference is None else changed | {"ref": reference}
 
 
+def has_iterables(schema: Any) -> bool:
+    """Return whether a schema has an ``Iterable``, which pydantic validates lazily."""
+    return any(node["type"] == "generator" for node in walk(schema))
+
+
+def compile_iterables_as_lists(adapter: Any) -> None:
+    """Make a ``TypeAdapter`` treat each ``Iterable`` as a list, because a union would use it up.
+
+    The serializer must expect the list too. In an unexpected one, it writes a subclass's fields.
+    """
+
+    def change(node: Node) -> Node:
+        return node | {"type": "list"} if node["type"] == "generator" else node
+
+    if has_iterables(adapter.core_schema):
+        core = sys.modules["pydantic_core"]
+        schema = rewrite(dict(adapter.core_schema), change)
+        adapter.core_schema = schema
+        # By default, each pydantic model keeps its class's own, which ignore the changes.
+        adapter.validator = core.SchemaValidator(schema, _use_prebuilt=False)
+        adapter.serializer = core.SchemaSerializer(schema, _use_prebuilt=False)
+
+
 def find_fields_node(node: Node) -> Node:
     """Return the part of a class's node that lists its fields."""
     while node["type"] in ("model", "dataclass", *VALIDATOR_WRAPPERS):
