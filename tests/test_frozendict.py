@@ -99,7 +99,10 @@ async def test_openai_accumulates_chunks(runs):
 def test_tls_options_of_a_django_database_are_kept():
     settings = dict.fromkeys(["NAME", "USER", "PASSWORD", "HOST", "PORT"], "")
     settings["OPTIONS"] = freeze({"ssl": {"ca": "ca.pem"}})
-    assert "ssl_ca=ca.pem" in build_url(SimpleNamespace(vendor="mysql", settings_dict=settings))
+    connection = SimpleNamespace(
+        vendor="mysql", settings_dict=settings, get_connection_params=lambda: settings["OPTIONS"]
+    )
+    assert "ssl_ca=ca.pem" in build_url(connection)
 
 
 async def test_bus_delivers_data_and_headers():

@@ -171,7 +171,7 @@ def postgres18_server() -> Iterator[DatabaseServer]:
 
 
 @contextmanager
-def mariadb_server() -> Iterator[DatabaseServer]:
+def mariadb_server(*arguments: str) -> Iterator[DatabaseServer]:
     """Run MariaDB with Debian's default character set and no fsync at commit."""
     install = _find_program("mariadb-install-db", package="mariadb-server")
     with _create_directory() as directory:
@@ -194,6 +194,7 @@ def mariadb_server() -> Iterator[DatabaseServer]:
             "--bind-address=127.0.0.1",
             "--socket=server.sock",
             "--character-set-server=utf8mb4",
+            *arguments,
         ]
         with _MariaDB(command, port, directory) as server:
             yield server

@@ -29,6 +29,7 @@ _PASSED: Final = {
     "mysql": (
         *("unix_socket", "read_default_file", "read_default_group"),
         *("ssl_mode", "ssl_ca", "ssl_capath", "ssl_cert", "ssl_key", "ssl_cipher"),
+        *("ssl_disabled", "ssl_verify_cert", "ssl_verify_identity"),
     ),
 }
 _configured_names: Final[dict[str, str]] = {}
@@ -131,10 +132,8 @@ def build_url(connection: Any) -> str:
     name = read_name(connection)
     if vendor == "sqlite":
         return sa.URL.create(vendor, database=name).render_as_string()
-    options = dict(given["OPTIONS"])
-    tls = options.get("ssl")
-    if isinstance(tls, dict | frozendict):
-        options |= {f"ssl_{key}": value for key, value in tls.items()}
+    options = {key: value for key, value in given["OPTIONS"].items() if not _is_tls_option(key)}
+    options |= _read_tls_options(connection)
     query = {key: str(options[key]) for key in _PASSED[vendor] if options.get(key)}
     if "assume_role" in query:
         query["role"] = query.pop("assume_role")
@@ -159,6 +158,28 @@ def build_url(connection: Any) -> str:
         name or None,
         query,
     ).render_as_string(hide_password=False)
+
+
+def _read_tls_options(connection: Any) -> dict[str, Any]:
+    """Return the TLS options that reach the driver, which a custom backend may have changed.
+
+    Its other parameters may hold for one connection only, as an expiring password does.
+    """
+    try:
+        parameters = connection.get_connection_params()
+    except ImproperlyConfigured:  # an unused alias without a name must not affect the others
+        parameters = connection.settings_dict["OPTIONS"]
+    options = {key: value for key, value in parameters.items() if _is_tls_option(key)}
+    tls = options.pop("ssl", None)  # of MySQL's drivers
+    if isinstance(tls, dict | frozendict):
+        options |= {f"ssl_{key}": value for key, value in tls.items()}
+    if tls and not any(options.get(key) for key in _PASSED["mysql"]):
+        options["ssl_mode"] = "REQUIRED"
+    return options
+
+
+def _is_tls_option(name: str) -> bool:
+    return name.startswith("ssl") or name == "requiressl"
 
 
 def list_connections() -> list[Any]:

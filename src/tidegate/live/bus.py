@@ -50,7 +50,6 @@ class LiveBus(EventBus):
         watches: the watched models, including those that are added later.
         starter: starts the service when a request publishes.
         on_refusal: gets the error of a handler that a start refuses, and may raise it.
-        check_engine: raises if Tidegate must not connect to the database.
         options: the arguments of `EventBus`.
     """
 
@@ -61,8 +60,6 @@ class LiveBus(EventBus):
         watches: Sequence[graph.Declaration],
         starter: Starter | None,
         on_refusal: Callable[[Exception], None],
-        *,
-        check_engine: Callable[[], None],
         **options: Any,
     ) -> None:
         super().__init__(**options)
@@ -70,7 +67,6 @@ class LiveBus(EventBus):
         self._attachments.on_refusal = on_refusal
         self._watches = watches
         self._starter = starter
-        self._check_engine = check_engine
 
     @property
     def has_handlers(self) -> bool:
@@ -96,11 +92,6 @@ class LiveBus(EventBus):
             yield
         finally:
             self._attachments.is_withheld = False
-
-    async def start(self) -> None:
-        """See `EventBus.start`. A worker calls it without the service."""
-        self._check_engine()
-        await super().start()
 
     async def create_tables(self) -> None:
         """Refuse, because live updates also need the broker's tables and the SQL functions."""

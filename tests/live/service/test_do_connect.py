@@ -11,6 +11,7 @@ from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy.orm import Session
 
 from tests.live.helpers import item, on_postgres, sync_url, take_events
+from tests.support.ports import free_port
 from tidegate import Live
 from tidegate.errors import ConfigError
 
@@ -73,6 +74,15 @@ async def test_a_later_listener_prevents_a_flush_and_a_worker(engine, models):
         await live._get_service().flush()  # as `tidegate outbox flush` does
     with pytest.raises(ConfigError, match="do_connect listener"):
         await live.bus.start()
+
+
+@pytest.mark.parametrize("driver", ["postgresql+psycopg", "mysql+pymysql"])
+async def test_a_later_listener_prevents_reading_dead_letters(driver):
+    engine = sa.create_engine(f"{driver}://app@127.0.0.1:{free_port()}/shop")
+    live = Live(engine)
+    sa.event.listen(engine, "do_connect", verify_server)
+    with pytest.raises(ConfigError, match="do_connect listener"):
+        await live.bus.dlq.list()
 
 
 @on_postgres

@@ -9,7 +9,7 @@ Module                     Part
 ``drivers.py``             Turns a database URL into each driver's connections
 ``libpq.py``               libpq's rules for variables, service files, passwords and TLS
 ``engines.py``             Derives Tidegate's URL from an application's engine
-``application_engine.py``  Copies the settings of an application's engine that no URL holds
+``application_engine.py``  Copies an engine's settings that no URL holds, and refuses hidden ones
 ``pool.py``                Applies the policy to SQLAlchemy's engines
 ``django.py``              Applies the policy to Django's connections in handlers
 ``watchdog.py``            Tells a silent connection from a slow statement

@@ -1,6 +1,7 @@
-"""Gives Tidegate's PostgreSQL connections the settings of an engine that a URL cannot express.
+"""Gives Tidegate's connections the settings of an engine that a URL cannot express, or refuses.
 
-Those are an `ssl.SSLContext`, a password function, and a search path that an event listener sets.
+On PostgreSQL, those are an `ssl.SSLContext`, a password function, and a search path that an event
+listener sets.
 The URL refers to the engine with the option `ENGINE_OPTION`, which has no effect in other programs.
 """
 
@@ -18,6 +19,7 @@ import sqlalchemy as sa
 from sqlalchemy.util import greenlet_spawn
 
 from tidegate._internal.private_names import warn_about_private_name
+from tidegate.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -35,11 +37,40 @@ def register_engine(engine: sa.Engine) -> str:
     return _keys.setdefault(engine, secrets.token_hex(4))
 
 
-def find_engine(key: str | None) -> sa.Engine | None:
-    """Return the engine that `register_engine` gave this key."""
+def find_checked_engine(key: str | None) -> sa.Engine | None:
+    """Return the engine that `register_engine` gave this key. Call it before each connection.
+
+    Raises:
+        ConfigError: see `refuse_hidden_settings`.
+    """
     # `keyrefs` copies, so another thread may register meanwhile.
     engines = [reference() for reference in _keys.keyrefs()] if key else []
-    return next((engine for engine in engines if engine is not None and _keys[engine] == key), None)
+    for engine in engines:
+        if engine is not None and _keys[engine] == key:
+            refuse_hidden_settings(engine)
+            return engine
+    return None
+
+
+def refuse_hidden_settings(engine: sa.Engine) -> None:
+    """Raise `ConfigError` if the engine's TLS settings are unknown. Tidegate's could be weaker."""
+    if engine.dialect.name == "sqlite":
+        return
+    if read_connect_args(engine) is None:
+        cause = (
+            f"The engine has a creator= or a pool=, or SQLAlchemy {sa.__version__} no longer keeps "
+            "connect_args in pool._creator."
+        )
+    elif has_connect_listener(engine):
+        cause = "The engine has a do_connect listener, whose changes those connections do not get."
+    else:
+        return
+    raise ConfigError(
+        f"Tidegate cannot see the TLS settings of the engine {engine.url}, so its own connections "
+        f"might not be encrypted. {cause} Pass a complete URL as Live(engine, url=...), with the "
+        "TLS options, any search path and a fixed password. Expiring passwords, such as RDS IAM "
+        "tokens, are not supported."
+    )
 
 
 def read_connect_args(engine: sa.Engine) -> dict[str, Any] | None:

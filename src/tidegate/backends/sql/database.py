@@ -20,7 +20,13 @@ from urllib.parse import unquote
 from tidegate._internal.extras import require_modules
 from tidegate.backends.sql.missing_tables import EventTablesMissing, is_missing_table
 from tidegate.backends.sql.reused_ids import SEQUENCE_ADVICE, is_reused_id
-from tidegate.errors import DatabaseUnavailable, InvalidConfig, MissingExtra, SchemaMismatch
+from tidegate.errors import (
+    ConfigError,
+    DatabaseUnavailable,
+    InvalidConfig,
+    MissingExtra,
+    SchemaMismatch,
+)
 
 try:
     import sqlalchemy as sa
@@ -225,6 +231,7 @@ class Database:
         """Borrow a connection for at most `TIMEOUT` seconds.
 
         Raises:
+            ConfigError: the application's engine hides its TLS settings.
             SchemaMismatch: a table is missing.
             DatabaseUnavailable: connecting or a statement failed.
         """
@@ -242,6 +249,8 @@ class Database:
                 raw = (await connection.get_raw_connection()).dbapi_connection
                 watchdog = loop.call_at(deadline + _CANCEL_TIMEOUT, self._abort, raw)
                 yield connection
+        except ConfigError:
+            raise
         except Exception as error:
             # SQLAlchemy does not wrap all of the drivers' errors.
             from_driver = type(error).__module__.startswith(("asyncpg.", "asyncmy."))

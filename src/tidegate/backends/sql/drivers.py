@@ -9,6 +9,7 @@ import re
 import ssl
 from contextlib import suppress
 from itertools import zip_longest
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote, urlencode
 
@@ -17,7 +18,7 @@ import sqlalchemy as sa
 from tidegate.backends.sql import libpq
 from tidegate.backends.sql.application_engine import (
     ENGINE_OPTION,
-    find_engine,
+    find_checked_engine,
     read_asyncpg_objects,
     read_search_path,
 )
@@ -58,7 +59,7 @@ _SEES_ANY: Final = (
 _BAD_OPTIONS: Final = ("08P01", "42601", "42704", "22023", "42501", "55P02")
 _LOG: Final = logging.getLogger("tidegate.events")
 _SET: Final = "SELECT set_config($1, $2, false)"
-_MYSQL_ACCESS_DENIED: Final = 1045
+_MYSQL_OFFERS_TLS: Final = 1 << 11  # CLIENT_SSL, among the capabilities in the server's greeting
 _TLS_MODES: Final = {
     **dict.fromkeys(("true", "1", "required", "no-verify", "skip-verify"), "require"),
     **dict.fromkeys(("false", "0", "disabled"), "disable"),
@@ -72,7 +73,7 @@ _MYSQL_TLS_OPTIONS: Final = (
     *("sslca", "sslcapath", "sslcert", "sslkey", "sslcipher", "ssldisabled"),
     *("sslcheckhostname", "sslverifycert", "sslverifyidentity"),
 )
-_MYSQL_MAY_NEED_TLS: Final = ((_MYSQL_ACCESS_DENIED,), (2061,), (3159,))
+_MYSQL_TLS_FILE_OPTIONS: Final = ("ssl-ca", "ssl-capath", "ssl-cert", "ssl-key", "ssl-cipher")
 
 
 def parse_url(text: str | sa.URL) -> sa.URL:
@@ -118,7 +119,7 @@ class PostgresConnector:
 
     async def connect(self) -> Any:
         """Return a connection to the first host that responds and suits the URL."""
-        engine = find_engine(self._engine_key)
+        engine = find_checked_engine(self._engine_key)
         options = self._resolve(engine)
         inherited = "options" in options and not self._options.keys() & {"options", "service"}
         if inherited and engine is None and self._inherits_options is None:
@@ -192,7 +193,7 @@ class PostgresConnector:
 
     def describe_sync(self, driver: str) -> tuple[sa.URL, dict[str, Any]]:
         """Return the URL and ``connect_args`` for a synchronous driver."""
-        options: dict[str, Any] = self._resolve(find_engine(self._engine_key))
+        options: dict[str, Any] = self._resolve(find_checked_engine(self._engine_key))
         columns = zip(*_list_servers(options), strict=True)
         for name, values in zip(_Server._fields, columns, strict=True):
             if any(values):
@@ -280,17 +281,26 @@ def _list_servers(options: Mapping[str, str]) -> list[_Server]:
     ]
 
 
+class _PromptlyClosingTls(ssl.SSLObject):
+    """asyncmy cannot abort, and asyncio would wait 30 s for a silent server to confirm a close."""
+
+    def unwrap(self) -> None:
+        with suppress(ssl.SSLWantReadError):  # our own notice has been written
+            super().unwrap()
+
+
 class MySqlConnector:
     """Connects with asyncmy, or describes a connection for PyMySQL or mysqlclient.
 
-    Without TLS options it switches to TLS when the login needs it, as MySQL 8's first one does.
+    Without TLS options it encrypts if the server offers TLS, as MySQL's other clients do.
     """
 
     def __init__(self, url: sa.URL, idle_timeout: float) -> None:
         spelled = {name: re.sub("[-_]", "", name.lower()) for name in url.query}
         names = [name for name in url.query if spelled[name] in _MYSQL_TLS_OPTIONS]
         self._tls = tls = {spelled[name]: str(url.query[name]) for name in names}
-        self._url = url.difference_update_query([*names, *_FOREIGN_OPTIONS])
+        self._url = url.difference_update_query([*names, *_FOREIGN_OPTIONS, ENGINE_OPTION])
+        self._engine_key = str(url.query.get(ENGINE_OPTION, ""))
         self.ignored = tuple(sorted(url.query.keys() & _FOREIGN_OPTIONS))
         self._idle_timeout = idle_timeout
         flags = {name: _normalize_tls_mode(value) for name, value in tls.items()}
@@ -312,10 +322,11 @@ class MySqlConnector:
             elif tls.keys() - {"ssldisabled"}:
                 mode = "require"
         self._mode = mode
-        self._encrypt = mode not in (None, "disable")
+        self._expects_tls = True  # false while the latest attempt has met a server that offers none
 
     async def connect(self) -> Any:
         """Return a connection."""
+        find_checked_engine(self._engine_key)
         url = self._url.set(drivername="mysql+asyncmy")
         dialect: Any = url.get_dialect()
         options = dialect(dbapi=dialect.import_dbapi()).create_connect_args(url)[1]
@@ -326,20 +337,12 @@ class MySqlConnector:
             # wait for other transactions' new rows. MySQL ignores this comment.
             " /*M!100318 , SESSION in_predicate_conversion_threshold = 0 */"
         )
-        encrypt = self._encrypt
         async with asyncio.timeout(CONNECT_TIMEOUT):
-            try:
-                return await self._open(options, encrypt=encrypt)
-            except Exception as error:
-                may_help = encrypt or error.args[:1] in _MYSQL_MAY_NEED_TLS
-                if self._mode not in (None, "prefer") or not may_help:
-                    raise
-                try:
-                    connection = await self._open(options, encrypt=not encrypt)
-                except Exception as second:  # noqa: BLE001 - report the one that the server sent
-                    raise (second if 1000 <= _find_code(second) < 2000 else error) from None
-                self._encrypt = not encrypt
-                return connection
+            if self._mode not in (None, "prefer"):
+                return await self._open(options, encrypt=self._mode != "disable")
+            if _has_tls_in_option_file(options):  # asyncmy applies it, unless it gets our context
+                return await self._open(options, encrypt=False)
+            return await self._open_preferring_tls(options)
 
     async def fetch(self, connection: Any, statement: str) -> Sequence[Any]:
         """Return a statement's rows."""
@@ -353,10 +356,13 @@ class MySqlConnector:
 
     def describe_sync(self, driver: str) -> tuple[sa.URL, dict[str, Any]]:
         """Return the URL and ``connect_args`` for a synchronous driver."""
+        find_checked_engine(self._engine_key)
         options: dict[str, Any] = {"connect_timeout": CONNECT_TIMEOUT}
         if driver == "pymysql":
             options["read_timeout"] = CONNECT_TIMEOUT  # for the login; removed after it
-            if self._encrypt and self._mode != "prefer":
+            if self._mode == "disable":
+                options["ssl_disabled"] = True
+            elif self._mode not in (None, "prefer"):  # it prefers TLS by itself
                 options["ssl"] = self._create_context()
         elif self._mode is not None:
             modes = {"disable": "DISABLED", "prefer": "PREFERRED", "require": "REQUIRED"}
@@ -367,6 +373,23 @@ class MySqlConnector:
                 options["ssl"] = given
         return self._url.set(drivername=f"mysql+{driver}"), options
 
+    async def _open_preferring_tls(self, options: dict[str, Any]) -> Any:
+        """Correct asyncmy's choice, which it makes before it has read the server's greeting.
+
+        Only the greeting decides. A failed handshake or login never leads to plaintext.
+        """
+        encrypt = self._expects_tls
+        try:
+            connection = await self._open(options, encrypt=encrypt)
+        except Exception:
+            if self._expects_tls == encrypt:
+                raise
+        else:
+            if self._expects_tls == encrypt:
+                return connection
+            connection.close()  # the server has gained TLS
+        return await self._open(options, encrypt=not encrypt)
+
     async def _open(self, options: dict[str, Any], *, encrypt: bool) -> Any:
         context = self._create_context() if encrypt else None
         connection = importlib.import_module("asyncmy").Connection(**options, ssl=context)
@@ -375,11 +398,16 @@ class MySqlConnector:
         except BaseException:
             connection.close()
             raise
+        finally:
+            # A server that has sent no greeting may be restarting with TLS.
+            capabilities = getattr(connection, "server_capabilities", 0) or _MYSQL_OFFERS_TLS
+            self._expects_tls = bool(capabilities & _MYSQL_OFFERS_TLS)
         return connection
 
     def _create_context(self) -> ssl.SSLContext:
         tls = self._tls
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.sslobject_class = _PromptlyClosingTls
         context.check_hostname = self._mode == "verify-full"
         if self._mode not in ("verify-ca", "verify-full"):
             context.verify_mode = ssl.CERT_NONE  # as in MySQL's own client
@@ -415,5 +443,12 @@ def _normalize_tls_mode(mode: str) -> str:
     return _TLS_MODES.get(mode, mode)
 
 
-def _find_code(error: Exception) -> int:
-    return error.args[0] if error.args and isinstance(error.args[0], int) else 0
+def _has_tls_in_option_file(options: Mapping[str, Any]) -> bool:
+    """Return whether the ``my.cnf`` that asyncmy's arguments name has TLS settings."""
+    path = options.get("read_default_file")
+    group = options.get("read_default_group")
+    if not (path or group):
+        return False
+    parser = importlib.import_module("asyncmy.optionfile").Parser()
+    parser.read(Path(path or "/etc/my.cnf").expanduser())
+    return any(parser.has_option(group or "client", name) for name in _MYSQL_TLS_FILE_OPTIONS)

@@ -11,13 +11,11 @@ import sqlalchemy as sa
 from tidegate.backends.sql import libpq
 from tidegate.backends.sql.application_engine import (
     ENGINE_OPTION,
-    has_connect_listener,
     read_connect_args,
     register_engine,
 )
 from tidegate.backends.sql.database import DIALECTS
 from tidegate.backends.sql.sqlite_application import find_path
-from tidegate.errors import ConfigError
 
 _URL_PARTS: Final = {
     **dict.fromkeys(("database", "dbname", "db"), "database"),
@@ -28,31 +26,10 @@ _URL_PARTS: Final = {
 _OPTIONS: Final = {*libpq.FOLLOWED, "unix_socket"} - {"application_name", *_URL_PARTS}
 
 
-def refuse_hidden_settings(engine: sa.Engine) -> None:
-    """Raise `ConfigError` if the engine's TLS settings are unknown. Tidegate's could be weaker."""
-    if engine.dialect.name == "sqlite":
-        return
-    if read_connect_args(engine) is None:
-        cause = (
-            f"The engine has a creator= or a pool=, or SQLAlchemy {sa.__version__} no longer keeps "
-            "connect_args in pool._creator."
-        )
-    elif has_connect_listener(engine):
-        cause = "The engine has a do_connect listener, whose changes those connections do not get."
-    else:
-        return
-    raise ConfigError(
-        f"Tidegate cannot see the TLS settings of the engine {engine.url}, so its own connections "
-        f"might not be encrypted. {cause} Pass a complete URL as Live(engine, url=...), with the "
-        "TLS options, any search path and a fixed password. Expiring passwords, such as RDS IAM "
-        "tokens, are not supported."
-    )
-
-
 def build_engine_url(engine: sa.Engine) -> str:
-    """Return the URL that connects like an engine. Call `refuse_hidden_settings` before its use."""
+    """Return the URL that connects like an engine. Each connection checks for hidden settings."""
     url = describe_engine(engine)
-    if url.drivername == "postgresql":
+    if url.drivername != "sqlite":
         url = url.update_query_dict({ENGINE_OPTION: register_engine(engine)})
     return url.render_as_string(hide_password=False)
 

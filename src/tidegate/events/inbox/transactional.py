@@ -17,8 +17,9 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
+from tidegate.backends.sql.application_engine import refuse_hidden_settings
 from tidegate.backends.sql.database import TIMEOUT, Database, describe_connection, describe_failure
-from tidegate.backends.sql.engines import build_engine_url, refuse_hidden_settings
+from tidegate.backends.sql.engines import build_engine_url
 from tidegate.backends.sql.pool import borrow_connection
 from tidegate.backends.sql.watchdog import SILENT
 from tidegate.errors import ConfigError, EventBusError, InboxInProgress, InvalidConfig

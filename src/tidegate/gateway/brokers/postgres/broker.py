@@ -213,6 +213,8 @@ class PostgresBroker(
         except BaseException as error:
             await self.stop()
             cause = getattr(error.__cause__, "orig", error.__cause__)
+            if isinstance(cause, ConfigError):  # the connector has refused the engine
+                raise cause from None
             if _is_row_security_error(cause):
                 raise ConfigError(
                     f"{error}. Row-level security keeps the broker's user from Tidegate's own "
