@@ -88,10 +88,19 @@ CASES = [
     (
         errors.RevocationLimitExceeded(3),
         (
-            "the revocation was not kept, because the node already holds 3 that end later; "
-            "revoke with a later until, lift other revocations, or rotate the signing key"
+            "the revocation was not kept, because the node already holds 3; lift "
+            "other revocations, pass until so that they lapse, or rotate the signing key"
         ),
         {"limit": 3},
+    ),
+    (
+        errors.RevocationNotStored(),
+        (
+            "the revocation applies only until this process exits, because the broker is in "
+            'memory; set a durable broker, such as "sqlite:///events.db" or "redis://HOST" '
+            '(tidegate serve: --data DIR), or set the broker to "memory:" to accept that'
+        ),
+        {},
     ),
     (
         errors.SnapshotAhead("p2", "p1"),

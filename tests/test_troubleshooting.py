@@ -144,7 +144,7 @@ SELF_EXPLANATORY = {
         "reconnects for ever",
     ],
     "integrations/common.py": ["a source has yielded a chunk of type"],
-    "live/brokers/history_file.py": ["History stays in memory", "revocations were lifted"],
+    "live/brokers/history_file.py": ["History stays in memory"],
     "live/brokers/mysql_history.py": ["may lack the latest revocations"],
     "live/outbox.py": ["A session that is not connected to"],
     "live/pages/refresh_warnings.py": [

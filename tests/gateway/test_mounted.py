@@ -43,7 +43,7 @@ def test_user_ids_are_converted_to_strings(user):
     async def authorize(request, channels):
         return Grant(user=user, subscribe="user:{sub}", admin=True)
 
-    gateway = Gateway(authorize=authorize)
+    gateway = Gateway("memory:", authorize=authorize)
     with client_for(gateway) as client:
         assert client.get(f"/v1/channels/user:{user}").status_code == 200
         client.post("/v1/tokens/revoke", json={"user": str(user)})
@@ -53,7 +53,9 @@ def test_user_ids_are_converted_to_strings(user):
 def test_a_token_with_numeric_ids_stays_revoked_during_the_leeway():
     expired = time.time() - 10
     signed = token(sub=42, jti=7, exp=expired, tidegate=rights("user:{sub}", admin=True))
-    with client_for(Gateway.from_config(environ=JWT), headers=bearer(signed)) as client:
+    with client_for(
+        Gateway.from_config(environ=JWT, broker="memory:"), headers=bearer(signed)
+    ) as client:
         assert client.get("/v1/channels/user:42").status_code == 200
         assert client.post("/v1/tokens/revoke", json={"tokenId": "7", "until": expired}).is_success
         assert client.get("/v1/channels/user:42").json()["code"] == "revoked"

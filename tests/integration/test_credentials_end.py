@@ -10,7 +10,7 @@ import pytest
 from tests.gateway.access.support import SECRET, bearer, rights, token
 from tests.gateway.requests import Stream
 from tests.support.servers import open_stream, serve_app
-from tidegate.config import AccessConfig
+from tidegate.config import AccessConfig, GatewayConfig
 from tidegate.server import ServerSettings, create_app
 
 KEY = "an-api-key-of-more-than-32-characters"
@@ -20,8 +20,9 @@ EVENT_SOURCE = {"Accept": "text/event-stream"}
 @pytest.fixture(scope="module")
 def served():
     access = AccessConfig(jwt_key=SECRET, api_keys=(KEY,))
+    settings = ServerSettings(access=access, gateway=GatewayConfig(broker="memory:"))
     with (
-        serve_app(create_app(ServerSettings(access=access))) as url,
+        serve_app(create_app(settings)) as url,
         httpx.Client(base_url=str(url), trust_env=False) as client,
     ):
         yield url, client

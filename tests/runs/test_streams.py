@@ -31,7 +31,7 @@ class Site:
     """`producers` starts runs and `readers` serves them, as if on two nodes."""
 
     def __init__(self):
-        self.gateway, self.sessions = Gateway(), Sessions(allow_unauthenticated=True)
+        self.gateway, self.sessions = Gateway("memory:"), Sessions(allow_unauthenticated=True)
         self.producers, self.readers = Runs(self.gateway, shutdown_timeout=0), Runs(self.gateway)
         self.options = {}
 

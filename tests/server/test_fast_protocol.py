@@ -12,7 +12,7 @@ from starlette.routing import Route
 
 from tests.server.two_ways import answer_of, request, serving
 from tests.support.servers import eventually, serve_app
-from tidegate.config import AccessConfig
+from tidegate.config import AccessConfig, GatewayConfig
 from tidegate.stream._uvicorn.fast_protocol import FastProtocol
 
 TOKEN = "a-token-of-many-characters"
@@ -375,7 +375,8 @@ async def test_a_body_that_looks_like_the_previous_request_is_not_published(serv
 async def test_a_connection_does_not_keep_a_changed_or_revoked_api_key():
     key = "k" * 32
     valid = post(EVENT, f"Authorization: Bearer {key}")
-    async with serving(dev=False, access=AccessConfig(api_keys=(key,))) as served:
+    memory = GatewayConfig(broker="memory:")
+    async with serving(dev=False, access=AccessConfig(api_keys=(key,)), gateway=memory) as served:
         connection = await served.connect()
         requests = [valid, valid, valid.replace(b"kk", b"kx"), valid, post(EVENT), valid]
         statuses = [await exchange(connection, data) for data in requests]

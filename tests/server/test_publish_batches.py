@@ -102,7 +102,8 @@ async def test_a_batch_has_at_most_64_events(served):
 
 
 async def test_each_request_of_a_mixed_batch_gets_its_own_response():
-    async with serving(dev=False, access=AccessConfig(jwt_key=JWT_KEY)) as served:
+    memory = GatewayConfig(broker="memory:")
+    async with serving(dev=False, access=AccessConfig(jwt_key=JWT_KEY), gateway=memory) as served:
         await served.gateway.revoke(user="revoked")
         broker = RecordedBroker(served)
         backend, member = bearer(sub="b", publish=["*"]), bearer(sub="m", publish=["room"])

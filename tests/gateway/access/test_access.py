@@ -596,6 +596,7 @@ async def authorize(request, channels):
 
 def test_authorize_callback_grants_permissions(caplog):
     gateway = Gateway(
+        "memory:",
         authorize=authorize,
         namespaces=[Namespace(name="user"), Namespace(name="news", anonymous=True)],
     )

@@ -43,21 +43,19 @@ def test_later_revocation_expiry_wins():
     assert revocations.is_revoked(Grant(token_id="1"))
 
 
-def test_full_store_evicts_earliest_expiry():
+def test_a_full_list_refuses_a_new_revocation_until_another_lapses():
     clock = Clock()
     revocations = Revocations(2, clock=clock)
-    revocations.revoke(token_id="1", until=float("inf"))
-    revocations.revoke(token_id="2", until=200)
-    revocations.revoke(token_id="3", until=300)
-    assert [revocations.is_revoked(Grant(token_id=token_id)) for token_id in "123"] == [
-        True,
-        False,
-        True,
-    ]
-    clock.now = 300.0
-    revocations.revoke(token_id="4", until=400)
-    revocations.revoke(token_id="1", until=400)
-    assert len(revocations) == 2
+    revocations.revoke(user="ada", until=300)
+    revocations.revoke(user="bob", until=200)
+    with pytest.raises(RevocationLimitExceeded):
+        revocations.revoke(user="eve", until=math.inf)
+    revocations.revoke(user="ada", until=math.inf)
+    revocations.revoke(user="lapsed", until=50)
+    assert {entry.name for entry in revocations.entries()} == {"ada", "bob"}
+    clock.now = 200.0
+    revocations.revoke(user="eve", until=400)
+    assert {entry.name for entry in revocations.entries()} == {"ada", "eve"}
 
 
 @pytest.mark.parametrize("names", [{}, {"token_id": "1", "user": "ada"}])
@@ -82,25 +80,16 @@ def test_a_lift_covers_only_the_revocations_it_has_seen():
         assert node.covers(None, "ada")
 
 
-def test_a_full_list_drops_the_oldest_of_equal_expiries_and_refuses_an_earlier_one():
-    revocations = Revocations(2, clock=Clock())
-    for user in "cba":
-        revocations.revoke(user=user, until=math.inf)
-    with pytest.raises(RevocationLimitExceeded):
-        revocations.revoke(user="early", until=200)
-    revocations.revoke(user="lapsed", until=50)
-    assert {entry.name for entry in revocations.entries()} == {"a", "b"}
-
-
-def test_a_full_list_does_not_log_each_revocation(caplog):
-    revocations = Revocations(2, clock=Clock())
-    for user in range(100):
-        revocations.revoke(user=str(user), until=math.inf)
-    assert caplog.text.count("revocations: dropping the") == 1
+def test_a_lift_makes_room():
+    revocations = Revocations(1)
+    revocations.revoke(user="ada", until=math.inf)
+    assert revocations.add(revocations.build_tombstone("user", "ada"))
+    revocations.revoke(user="bob", until=math.inf)
+    assert [entry.name for entry in revocations.entries()] == ["bob"]
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_full_list_agrees_with_sorting_all_entries(seed):
+def test_a_merge_drops_only_lifted_entries(seed):
     rng, clock = random.Random(seed), Clock()
     revocations, model = Revocations(8, clock=clock), {}
     for number in range(1, 1000):
@@ -111,9 +100,10 @@ def test_a_full_list_agrees_with_sorting_all_entries(seed):
         revocations.merge([entry])
         model = {name: known for name, known in model.items() if known.until > clock.now}
         model[name] = entry.merge(model.get(name, entry))
-        if len(model) > 8:
-            first = min(model.values(), key=lambda e: (not e.lifted, e.until, e.revoked_at))
-            del model[first.name]
+        lifted = [known for known in model.values() if known.lifted]
+        lifted.sort(key=lambda known: (known.until, known.revoked_at))
+        for known in lifted[: max(len(model) - 8, 0)]:
+            del model[known.name]
         if number % 5 == 0:
             assert set(revocations.entries()) == set(model.values())
 
@@ -129,7 +119,8 @@ def test_a_revocation_does_not_visit_a_full_list():
     previous = sys.gettrace()
     sys.settrace(trace)
     try:
-        revocations.revoke(user="ada", until=math.inf)
+        with pytest.raises(RevocationLimitExceeded):
+            revocations.revoke(user="ada", until=math.inf)
     finally:
         sys.settrace(previous)
     assert len(steps) < 2500

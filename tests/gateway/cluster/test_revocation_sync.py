@@ -141,6 +141,18 @@ async def test_a_revocation_without_room_raises_and_is_not_stored(store):
     assert set(store.entries) == {"bob"}
 
 
+async def test_a_node_keeps_all_that_other_nodes_have_accepted(store):
+    store.entries = {name: Revocation("user", name, math.inf) for name in ("ada", "bob", "eve")}
+    node = create_node(store)
+    node.revocations.size = 1
+    async with node:
+        with pytest.raises(RevocationLimitExceeded):
+            await node.revoke(user="mallory")
+        assert len(node.revocations) == 3
+        assert await node.unrevoke(user="ada")
+        assert {entry.name for entry in node.revocations.entries()} == {"bob", "eve"}
+
+
 @pytest.mark.slow
 def test_a_revocation_without_room_closes_streams_on_all_nodes(tmp_path):
     async def authorize(request, channels):
@@ -164,3 +176,4 @@ def test_a_revocation_without_room_closes_streams_on_all_nodes(tmp_path):
         assert (response.status_code, response.json()["code"]) == (409, "revocation_limit")
         for stream in here, there:
             assert b"revoked" in read_to_end(stream)
+        assert not nodes[1].revocations.is_revoked(ADA)  # or it would store it for all nodes

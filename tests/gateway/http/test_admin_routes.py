@@ -54,7 +54,7 @@ class Known:
 def served(request):
     protocol = {} if request.param == "detached" else {"http": "httptools"}
     with ExitStack() as stack:
-        url = stack.enter_context(serve_app(Known(Gateway(retry_ms=1000)), **protocol))
+        url = stack.enter_context(serve_app(Known(Gateway("memory:", retry_ms=1000)), **protocol))
         client = stack.enter_context(httpx.Client(base_url=url, trust_env=False))
 
         def connect(*headers, channel="a"):

@@ -172,7 +172,7 @@ async def test_writers_and_the_memory_broker_create_no_file(start, say, history)
 
 @slow
 @pytest.mark.parametrize("restored", [True, False])
-async def test_replaced_database_resets_the_history(start, say, database, engine, restored, caplog):
+async def test_replaced_database_resets_the_history(start, say, database, engine, restored):
     backup, cursor = database.with_name("backup"), None
     for text in "ab":
         if restored or text == "a":  # the first copy is like a new database
@@ -186,8 +186,7 @@ async def test_replaced_database_resets_the_history(start, say, database, engine
     engine.dispose()
     backup.replace(database)
     service, _ = await asyncio.gather(start(), start())
-    assert service.gateway.revocations.is_revoked(Grant(user="1")) == restored
-    assert caplog.text.count("1 revocations were lifted") == (0 if restored else 1)
+    assert service.gateway.revocations.is_revoked(Grant(user="1"))
     async with service.gateway.subscribe("user:1", cursor=cursor) as events, asyncio.timeout(60):
         await anext(event async for event in events if event.type == "state_resync_required")
         say("c")

@@ -157,14 +157,13 @@ async def test_events_that_another_host_took_leave_no_silent_gap(start, live, en
     assert (await read_next(service, cursor)).type in ("added", RESYNC)
 
 
-async def test_a_new_database_inherits_nothing(start, live, engine, models, caplog):
+async def test_a_new_database_inherits_only_revocations(start, live, engine, models):
     cursor = await deliver_first(start, live, engine)
     models.Base.metadata.drop_all(engine)
     models.Base.metadata.create_all(engine)
     service = await start()
     assert (await read_next(service, cursor)).type == RESYNC
-    assert not service.gateway.revocations.is_revoked(Grant(user="1"))
-    assert "1 revocations were lifted" in caplog.text
+    assert service.gateway.revocations.is_revoked(Grant(user="1"))
 
 
 async def test_a_restore_causes_a_resync_and_keeps_revocations(start, live, engine):

@@ -172,13 +172,14 @@ def test_the_server_takes_over_from_an_operations_thread(live, engine, models):
 
 
 @on_sqlite
-def test_a_script_does_not_displace_the_only_server(engine, caplog):
+def test_a_script_does_not_displace_the_only_server(engine):
     gateway = Live(engine, broker="memory:").gateway
     with pytest.raises(ConfigError, match="shared broker"):
         gateway.sync.revoke(user=1)
-    assert asyncio.run(gateway.revoke(user=1)) == 0  # as before a server's start
+    with pytest.raises(ConfigError, match="shared broker"):
+        asyncio.run(gateway.revoke(user=1))
     assert gateway.revocations.is_revoked(Grant(user=1))
-    assert ("this process only" in caplog.text, gateway.is_running) == (True, False)
+    assert not gateway.is_running
 
 
 def test_operations_work_in_tests_on_a_memory_database():

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import heapq
-import logging
 import time
 from itertools import count
 from typing import TYPE_CHECKING, Final
 
-from tidegate._internal.throttle import Throttle
 from tidegate.channel.options import checked_integer
 from tidegate.errors import RevocationLimitExceeded
 from tidegate.gateway.cluster.base import Revocation
@@ -19,10 +17,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.access.grant import Grant
 
 
-_log = logging.getLogger("tidegate.gateway")
-
 _SIZE: Final = 100_000
-_LOG_INTERVAL: Final = 60.0
 
 _Heap = list[tuple[float, int, int, Revocation]]
 """Entries by expiry, then by the time of their revocation, then by their arrival."""
@@ -31,8 +26,9 @@ _Heap = list[tuple[float, int, int, Revocation]]
 class Revocations:
     """Keeps each revocation until the credentials would have expired.
 
-    It does not close open streams; the stream registry does. Above ``size`` entries, lifted ones
-    are dropped, and then those that lapse first, starting with the oldest.
+    It does not close open streams; the stream registry does. A revocation in force is never
+    dropped. At ``size`` entries, lifted ones make room, and then `add` refuses new ones. `merge`
+    can exceed that size, because other nodes have already accepted its entries.
     """
 
     def __init__(self, size: int = _SIZE, *, clock: Callable[[], float] = time.time) -> None:
@@ -43,7 +39,6 @@ class Revocations:
         self._lifted: _Heap = []
         self._in_force: _Heap = []
         self._arrivals = count()
-        self._errors = Throttle(_LOG_INTERVAL)  # a full list drops an entry for each new entry
 
     def __len__(self) -> int:
         return sum(not entry.lifted for entry in self.entries())
@@ -58,7 +53,7 @@ class Revocations:
 
         Raises:
             ValueError: not exactly one of ``token_id`` and ``user`` is given.
-            RevocationLimitExceeded: the list is full of revocations that end later.
+            RevocationLimitExceeded: the list is full.
         """
         if (token_id is None) == (user is None):
             raise ValueError("give either token_id or user")
@@ -83,9 +78,15 @@ class Revocations:
         return known._replace(lifted_before=known.revoked_at + 1)
 
     def add(self, entry: Revocation) -> bool:
-        """Merge one entry. Return false if it was dropped at once, for lack of room."""
+        """Merge one entry. Return false instead if it is a new revocation and the list is full."""
+        now = self._clock()
+        self._prune(now)
+        if entry[:2] not in self._entries and not entry.lifted and entry.until > now:
+            self._drop_lifted(down_to=self.size - 1)
+            if len(self._entries) >= self.size:
+                return False
         self.merge([entry])
-        return entry[:2] in self._entries or entry.until <= self._clock()
+        return True
 
     def merge(self, entries: Iterable[Revocation]) -> bool:
         """Add entries and return whether anything changed."""
@@ -100,7 +101,8 @@ class Revocations:
                     self._store(merged)
                     changed = True
         if len(self._entries) > self.size:
-            self._make_room(now)
+            self._prune(now)
+            self._drop_lifted(down_to=self.size)
         if len(self._lifted) + len(self._in_force) > 2 * len(self._entries):
             self._compact()
         return changed
@@ -131,19 +133,9 @@ class Revocations:
         heap = self._lifted if entry.lifted else self._in_force
         heapq.heappush(heap, (entry.until, entry.revoked_at, next(self._arrivals), entry))
 
-    def _make_room(self, now: float) -> None:
-        self._prune(now)
-        excess = len(self._entries) - self.size
-        if excess > 0 and self._errors.allow():
-            _log.error(
-                "more than %d revocations: dropping the %d that lapse first. "
-                "Pass until when revoking, or rotate the signing key. "
-                "This is logged at most once a minute.",
-                self.size,
-                excess,
-            )
-        while len(self._entries) > self.size:
-            self._drop_first(self._lifted or self._in_force)
+    def _drop_lifted(self, *, down_to: int) -> None:
+        while self._lifted and len(self._entries) > down_to:
+            self._drop_first(self._lifted)
 
     def _prune(self, now: float) -> None:
         for heap in self._lifted, self._in_force:

@@ -254,8 +254,10 @@ class Coordinator(Sleeper):
         is_kept = self._access.revocations.add(entry)
         closed = await self._dismiss(entry)
         if not is_kept:
+            # For a revocation that has lapsed, the other nodes close the streams and keep nothing.
+            lapsed = msgspec.structs.replace(request, until=0.0)
             with suppress(BrokerUnavailable):  # that error would say that the revocation applies
-                await self._ask_peers(request)
+                await self._ask_peers(lapsed)
             raise RevocationLimitExceeded(self._access.revocations.size)
         if self._revocations is not None:
             await self._revocations.save(entry)

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final
 
+from tidegate.errors import RevocationLimitExceeded, RevocationNotStored
 from tidegate.gateway.http.admin_payloads import (
     DisconnectedAnswer,
     LiftedAnswer,
@@ -91,9 +92,14 @@ class AdminRoutes:
     async def _revoke(self, request: Request) -> Response:
         await self._check(request)
         requested = parse_revocation(await self._body(request))
-        count = await self._gateway.revoke(
-            token_id=requested.token_id, user=requested.user, until=requested.until
-        )
+        try:
+            count = await self._gateway.revoke(
+                token_id=requested.token_id, user=requested.user, until=requested.until
+            )
+        except RevocationLimitExceeded as full:
+            return error_response(409, "revocation_limit", str(full))
+        except RevocationNotStored as unstored:
+            return error_response(409, "revocation_not_stored", str(unstored))
         return json_response(DisconnectedAnswer(count))
 
     async def _unrevoke(self, request: Request) -> Response:

@@ -17,7 +17,6 @@ from tidegate.errors import (
     ConfigError,
     InvalidChannelName,
     InvalidEvent,
-    RevocationLimitExceeded,
     SnapshotAhead,
     UnknownNamespace,
 )
@@ -175,8 +174,6 @@ class GatewayRoutes:
                 return error_response(400, "unknown_namespace", str(bad))
             except SnapshotAhead as conflict:
                 return error_response(409, "snapshot_ahead", str(conflict))
-            except RevocationLimitExceeded as full:
-                return error_response(409, "revocation_limit", str(full))
             except OpeningDenied as denied:
                 return error_response(denied.status, denied.code, denied.error)
             except AccessDenied as denied:

@@ -17,6 +17,7 @@ from starlette.concurrency import run_in_threadpool
 from starlette.requests import Request as StarletteRequest
 
 from tidegate.errors import ConfigError
+from tidegate.gateway.hosting.startup import mark_startup
 from tidegate.live.asgi import routes
 from tidegate.live.asgi.litestar_sessions import SessionGuard
 from tidegate.live.asgi.login_queue import ReadAhead, wait_for_login_turn
@@ -222,5 +223,7 @@ def _add_lifespan(app: Litestar, get_service: Callable[[], LiveService]) -> None
     async def start() -> None:
         await cleanup.get().enter_async_context(get_service().lifespan())
 
-    app._lifespan_managers.append(stop_at_exit)  # noqa: SLF001 - public only in the constructor
+    managers = app._lifespan_managers  # noqa: SLF001 - public only in the constructor
+    managers.insert(0, mark_startup)
+    managers.append(stop_at_exit)
     app.on_startup.append(start)

@@ -34,7 +34,9 @@ def create_default_gateway(url: str, schema: str | None, **options: Any) -> Host
         return HistoryFileGateway(partial(MySqlHistoryFile, url), **options)
     if (path := _find_sqlite_file(url)) is not None:
         return HistoryFileGateway(partial(SqliteHistoryFile, Path(path)), **options)
-    return HostedGateway("memory:", **options)
+    if dialect == "sqlite":  # in memory, as in a test, so no user outlasts a revocation
+        return HostedGateway("memory:", **options)
+    return HostedGateway(None, **options)
 
 
 def choose_log(url: str, *, broker: object, routes: object) -> Log | None:

@@ -140,7 +140,7 @@ class SharedSqliteBroker(SqliteBroker, Sleeper, LogStore):
             if store.read_checkpoint(source) != expected:
                 return False
             values = select_checkpoints(store.connection) | {source: value}
-            store.clear(revocations=False)
+            store.clear()
             for name, kept in values.items():
                 if kept and name.startswith(LOG_SOURCE):
                     store.write_checkpoint(name, kept)

@@ -151,14 +151,11 @@ class SharedStore(SqliteStore):
         super().add_revocation(revocation, now)
         self._connection.execute("REPLACE INTO values_v1 VALUES ('revocations', randomblob(8))")
 
-    def clear(self, *, revocations: bool) -> None:
-        """Delete all channels and checkpoints, and take a new store id."""
+    def clear(self) -> None:
+        """Delete all channels and checkpoints, and take a new store id. Revocations stay."""
         self.flush()
         self._channels.clear()
-        tables = ["channels", "events", "keys", "snapshots", "checkpoints_v1", "log_v1"]
-        if revocations:
-            tables.append("revocations")
-        for table in tables:
+        for table in "channels", "events", "keys", "snapshots", "checkpoints_v1", "log_v1":
             self._connection.execute(f"DELETE FROM {table}")  # noqa: S608 - constants only
         self.read_checkpoint("")
 
