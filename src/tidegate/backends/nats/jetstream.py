@@ -11,7 +11,7 @@ import secrets
 import time
 from collections import deque
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote
 
 import msgspec
@@ -44,6 +44,7 @@ _UPDATE_ATTEMPTS: Final = 20
 _DISRUPTIONS: Final = {b"CREATED", b"DELETED", b"LEADER_ELECTED", b"RESTORE_COMPLETE"}
 _RETRY_PAUSE: Final = 0.05
 _REPLICA_TIMEOUT: Final = 1.0
+_MAX_STEPS_BACK: Final = 10
 
 # Error codes from the server's errors.json.
 _NO_MESSAGE: Final = 10037
@@ -91,6 +92,37 @@ class Stored(msgspec.Struct):
     subject: str = ""
     data: bytes = b""
     time: str = ""
+
+
+class Page[T](NamedTuple):
+    """A part of a sorted listing, by name. ``limit`` is the size of a full page."""
+
+    entries: dict[str, T]
+    total: int
+    limit: int
+
+
+async def read_pages[T](read: Callable[[int], Awaitable[Page[T]]]) -> dict[str, T]:
+    """Return a listing with every entry that exists throughout the call.
+
+    A page starts at an offset, so a deletion between two requests would hide another entry. The
+    pages therefore overlap, and a page without a known entry is read again from further back.
+    """
+    found: dict[str, T] = {}
+    offset = 0
+    steps_back = 0
+    while steps_back <= _MAX_STEPS_BACK:
+        page = await read(offset)
+        step = page.limit - math.ceil(page.limit / 16)
+        if offset and found.keys().isdisjoint(page.entries):
+            offset = max(0, offset - step)
+            steps_back += 1
+            continue
+        found |= page.entries
+        if offset + page.limit >= page.total:
+            return found
+        offset += step
+    raise BrokerUnavailable("A listing of NATS kept changing while it was read.")
 
 
 def escape(text: str) -> str:
@@ -328,7 +360,7 @@ class Stream:
         return found
 
     async def page_subjects(self, pattern: str) -> AsyncIterator[dict[str, int]]:
-        """Yield pages of the matching subjects and their message counts."""
+        """Yield pages of the matching subjects and their counts. A deletion can hide some."""
         offset = 0
         while True:
             info = await self.api("STREAM.INFO", subjects_filter=pattern, offset=offset)
@@ -339,7 +371,12 @@ class Stream:
 
     async def list_subjects(self, pattern: str) -> set[str]:
         """Return the matching subjects."""
-        return {subject async for page in self.page_subjects(pattern) for subject in page}
+
+        async def read(offset: int) -> Page[int]:
+            info = await self.api("STREAM.INFO", subjects_filter=pattern, offset=offset)
+            return Page(info["state"].get("subjects", {}), info["total"], info["limit"])
+
+        return set(await read_pages(read))
 
     async def count_subjects(self, pattern: str) -> int:
         """Count the matching subjects without transferring them."""

@@ -7,6 +7,7 @@ durable consumer on that stream, from which the group's workers pull.
 Module                  Part
 ======================  ===================================================================
 ``store.py``            The connection, the streams and their storage format
+``consumers.py``        Names the consumers, and lists them with those that did not respond
 ``publisher.py``        Stores events in atomic batches
 ``subscription.py``     One worker's read loop
 ``held_message.py``     A worker's record of one delivery

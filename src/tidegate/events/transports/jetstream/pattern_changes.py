@@ -13,6 +13,11 @@ from typing import TYPE_CHECKING, Any, Final
 from tidegate._internal.clock import monotonic
 from tidegate.errors import BrokerUnavailable, BusStopped, InvalidConfig
 from tidegate.events.model.patterns import Pattern
+from tidegate.events.transports.jetstream.consumers import (
+    may_belong_to,
+    read_listing,
+    require_responses,
+)
 
 if TYPE_CHECKING:
     from tidegate.events.transports.base import SubscriptionSpec
@@ -32,12 +37,16 @@ class PatternChanges:
     def __init__(self, store: JetStreamStore) -> None:
         self._store = store
         self._consumers: list[dict[str, Any]] = []
+        self._silent: set[str] = set()  # the names of the consumers that the listing lacks
         self._expires_at = -math.inf
         self._listing: asyncio.Task[None] | None = None
         self._failure: BrokerUnavailable | None = None  # of the last listing
 
     async def check(self, spec: SubscriptionSpec) -> None:
-        """Raise `InvalidConfig` if a new consumer would replace one that its bus no longer has."""
+        """Raise `InvalidConfig` if a new consumer would replace one that its bus no longer has.
+
+        Raises `BrokerUnavailable` if a consumer of its group stays silent.
+        """
         if monotonic() >= self._expires_at:
             if self._listing is None or self._listing.done():
                 self._listing = self._store.connection.spawn(self._list())
@@ -65,6 +74,7 @@ class PatternChanges:
                 f'stop them, run {removals}, and start the new workers with start_id = "$" before '
                 "you publish again."
             )
+        require_responses(name for name in self._silent if may_belong_to(spec.group or "", name))
 
     def find_start(self, spec: SubscriptionSpec, last: int) -> int:
         """Return the sequence that a new consumer follows with ``start_id = "$"``, after `check`.
@@ -93,9 +103,11 @@ class PatternChanges:
 
     async def _list(self) -> None:
         try:
-            self._consumers = await self._store.list_consumers(complete=False)
+            listing = await read_listing(self._store.events)
         except BrokerUnavailable as error:
             self._failure = error
         else:
+            self._consumers = listing.consumers
+            self._silent = listing.silent
             self._failure = None
             self._expires_at = monotonic() + _LISTING_SECONDS

@@ -28,6 +28,11 @@ from tidegate.backends.nats.jetstream import (
 )
 from tidegate.errors import BrokerUnavailable, ConfigError, InvalidConfig, TransportUnavailable
 from tidegate.events.codec import encode
+from tidegate.events.transports.jetstream.consumers import (
+    is_own_name,
+    read_listing,
+    require_responses,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -86,6 +91,7 @@ class JetStreamStore:
         self._checked = -1
         self._check: asyncio.Task[None] | None = None
         self._check_failure = ""
+        self._has_unchecked = False  # a consumer was offline at the last check
 
     async def open(self) -> None:
         """Connect, and create or check the streams."""
@@ -132,16 +138,11 @@ class JetStreamStore:
         state = (await self.events.api("STREAM.INFO", subjects_filter=self._markers))["state"]
         return int(state["messages"] - sum(state.get("subjects", {}).values()))
 
-    async def list_consumers(self, *, complete: bool = True) -> list[dict[str, Any]]:
-        """Return the state of all durable consumers, including those of other programs."""
-        found: list[dict[str, Any]] = []
-        while True:
-            page = await self.events.api("CONSUMER.LIST", offset=len(found))
-            if complete and page.get("missing"):
-                raise BrokerUnavailable(f"the consumer {page['missing'][0]} did not respond")
-            found += page["consumers"] or ()
-            if not page["consumers"] or len(found) >= page["total"]:
-                return [consumer for consumer in found if "durable_name" in consumer["config"]]
+    async def list_consumers(self) -> list[dict[str, Any]]:
+        """Return the state of all durable consumers, also of other programs, or raise."""
+        listing = await read_listing(self.events)
+        require_responses(listing.silent)
+        return listing.consumers
 
     async def read_consumer(self, name: str) -> Any:
         """Return a consumer's state, or ``None``."""
@@ -176,9 +177,13 @@ class JetStreamStore:
                 raise
         return await self.configure_consumer(action, config | {"max_ack_pending": int(limit[0])})
 
-    async def check_consumers(self) -> None:
-        """After a possible restore, rewind the consumers that would skip the next events."""
-        if self._checked == self.events.generation or self.connection.closed:
+    async def check_consumers(self, *, retry_offline: bool = False) -> None:
+        """After a possible restore, rewind the consumers that would skip the next events.
+
+        An offline consumer must not stop all publishing, so only ``retry_offline`` asks it again.
+        """
+        is_due = self._checked != self.events.generation or (retry_offline and self._has_unchecked)
+        if not is_due or self.connection.closed:
             return
         if self._check is None or self._check.done():
             self._check = self.connection.spawn(self._rewind_consumers())
@@ -188,10 +193,10 @@ class JetStreamStore:
 
     async def _rewind_consumers(self) -> None:
         try:
-            consumers = await self.list_consumers(complete=False)
+            listing = await read_listing(self.events)
             generation = self.events.generation
             last = (await self.events.api("STREAM.INFO"))["state"]["last_seq"]
-            for consumer in consumers:
+            for consumer in listing.consumers:
                 config = consumer["config"]
                 if consumer["delivered"]["stream_seq"] > last and "instance" in config.get(
                     "metadata", {}
@@ -203,6 +208,8 @@ class JetStreamStore:
                     config["metadata"]["instance"] = secrets.token_hex(8)
                     await self.delete_consumer(consumer["name"])
                     await self.configure_consumer("create", config)
+            require_responses(listing.awaited)
+            self._has_unchecked = any(map(is_own_name, listing.offline))
             self._checked = generation
             self._check_failure = ""
         except BrokerUnavailable as error:

@@ -31,6 +31,7 @@ from tidegate.events.dlq_admin import DeadLetter
 from tidegate.events.model.patterns import Pattern
 from tidegate.events.transports.consumer_groups import GroupSubscription
 from tidegate.events.transports.jetstream.ack_wait import AckWait
+from tidegate.events.transports.jetstream.consumers import build_name
 from tidegate.events.transports.jetstream.dead_letters import store_letter
 from tidegate.events.transports.jetstream.held_message import HeldMessage
 from tidegate.events.transports.jetstream.ordering import KeyOrder
@@ -82,8 +83,7 @@ class JetStreamSubscription(GroupSubscription):
         self._config = config
         self._group = spec.group or ""
         self._pattern = Pattern(spec.pattern)
-        identity = f"{self._group} {spec.pattern}"
-        self.name = f"{re.sub(r'[^A-Za-z0-9-]', '_', identity)[:48]}_{digest(identity)[:12]}"
+        self.name = build_name(self._group, spec.pattern)
         self._spec = spec
         self._pattern_changes = pattern_changes
         self._inbox = f"{store.connection.inbox}.pull.{secrets.token_hex(6)}"

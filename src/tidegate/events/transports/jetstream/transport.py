@@ -193,7 +193,7 @@ class JetStreamTransport(GroupTransport[JetStreamSubscription]):
             await asyncio.sleep(_CHECK_INTERVAL)
             try:
                 await store.events.probe()
-                await store.check_consumers()
+                await store.check_consumers(retry_offline=True)
                 await retention.run_due()
                 self._over_limit = {store.events.name} if retention.over_limit else set()
                 self.healthy = True
