@@ -124,6 +124,54 @@ async def test_a_takeover_moves_large_jobs_in_several_transactions(url, caplog):
         await until(lambda: len(calls) == 100)
 
 
+@pytest.fixture
+def small_chunks(monkeypatch):
+    monkeypatch.setattr("tidegate.events.outbox.handlers.registry._TAKEOVER_CHUNK", 4)
+    monkeypatch.setattr("tidegate.events.outbox.handlers.queue._MAINTENANCE_INTERVAL", 0.2)
+
+
+async def leave_backlog(url, pattern, count):
+    async with build_version(url, [], pattern):
+        pass
+    async with make_bus(url) as web:
+        await web.publish_batch(map(item, range(count)), key="k")
+        await until_status(web, queued=count)
+
+
+async def until_split(bus):
+    await until_status(bus, lambda status: sum(row.jobs > 0 for row in status.handlers) == 2)
+
+
+@on_sqlite
+@pytest.mark.usefixtures("small_chunks")
+@pytest.mark.parametrize("stays", ["old", "new", "both"])
+async def test_the_old_release_returns_during_a_takeover(url, stays):
+    calls = []
+    await leave_backlog(url, "item", 40)
+    async with build_version(url, calls, "it*") as new:
+        await until_split(new)
+        async with build_version(url, calls, "item") as old:
+            await until_running(old, 2)
+            await old.publish(item(40), key="k")
+            await until_status(old, pending=0)
+            if stays != "both":
+                await (new if stays == "old" else old).stop(30)
+            await until(lambda: len(calls) >= 41)
+    assert calls == list(range(41))
+
+
+@on_sqlite
+@pytest.mark.usefixtures("small_chunks")
+async def test_releases_that_start_together_finish_an_interrupted_takeover(url):
+    calls = []
+    await leave_backlog(url, "item", 24)
+    async with build_version(url, calls, "it*") as new:
+        await until_split(new)
+    async with build_version(url, calls, "item"), build_version(url, calls, "it*"):
+        await until(lambda: len(calls) >= 24)
+    assert calls == list(range(24))
+
+
 async def publish_both_types(bus, first):
     events = [
         RawEvent("its" if number % 2 else "item", number) for number in range(first, first + 6)

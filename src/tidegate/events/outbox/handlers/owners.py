@@ -4,6 +4,9 @@ A subscription's id includes its pattern, so a named handler whose pattern chang
 subscriptions: its *versions*. An event becomes a job for only one of them. That is the version
 which has been active the longest, so that a key's jobs stay in one queue during a deploy. A newer
 version runs no job until it has taken that queue over. The oldest never waits, so none deadlock.
+
+A takeover of several transactions splits the queue. Its first transaction therefore puts the old
+version last in line, and marks it. If that version returns, it waits while the rest is moved.
 """
 
 from __future__ import annotations
@@ -32,6 +35,9 @@ NAME_MARK: Final = ":named"
 Such a row has no target and has ended, so it gets no jobs. Its name is the handler's default name,
 or is empty if that is unknown.
 """
+
+TAKEOVER_MARK: Final = ":moving"
+"""A row with this suffix, like that of `NAME_MARK`, exists while a version's queue is split."""
 
 compile_pattern: Final = lru_cache(4096)(Pattern)
 
@@ -84,6 +90,21 @@ def is_ahead(first: HandlerRow, second: HandlerRow, handlers: Handlers) -> bool:
     """Whether ``first`` is a version that gets the events which both subscriptions match."""
     is_older = first.state == "active" and first.created_at < second.created_at
     return is_older and are_versions(first, second, handlers)
+
+
+def is_giving_way(old: HandlerRow, heirs: Collection[HandlerRow], handlers: Handlers) -> bool:
+    """Whether ``old`` waits for ``heirs`` to finish a takeover, so that its workers run no job."""
+    is_marked = old.id + TAKEOVER_MARK in handlers
+    return is_marked and all(is_ahead(heir, old, handlers) for heir in heirs)
+
+
+def can_go_last(old: HandlerRow, handlers: Handlers) -> bool:
+    """Whether a new ``created_at`` would leave it apart from the namesakes in its own bus."""
+    moved = old._replace(created_at=old.now)
+    return all(
+        are_versions(old, row, handlers) == are_versions(moved, row, handlers)
+        for row in handlers.values()
+    )
 
 
 def explain_refusals(

@@ -105,6 +105,8 @@ class HandlerQueue:
         self._running: dict[Identity, tuple[Worker, asyncio.Task[None]]] = {}
         self._identities: dict[str, Identity] = {}  # those of `_running`, by id
         self._waiting: dict[Identity, float] = {}  # for an older version; with the time to warn
+        self._is_wait_brief = False  # see `Waiting`
+        self._lease_id = ""  # under which `_waiting` was determined
         self._ended: set[Identity] = set()  # unsubscribed; `poll` has yet to store that
 
         self._isolation = asyncio.Semaphore()  # shared by all workers; see `Worker`
@@ -209,6 +211,9 @@ class HandlerQueue:
             await self._remove_ended(lease)
             has_routed = len(self._workers) > len(self._unrouted)
             if has_routed and lease.usable:
+                if lease.id != self._lease_id:  # a takeover may have begun while it looked stopped
+                    self._lease_id = lease.id
+                    self._maintain_at = 0.0
                 self._notify(lease, await self._read_revisions(can_wait=can_wait))
             pause = self._choose_pause(lease) if has_routed else _MAINTENANCE_INTERVAL
             was_woken = await wait_for_event(self._wakeup, pause)
@@ -289,6 +294,8 @@ class HandlerQueue:
         return await registry.revisions()
 
     def _choose_pause(self, lease: Lease) -> float:
+        if self._is_wait_brief:
+            return _POLL
         is_listening = self._listener is not None and self._listener.serves(self._announcements)
         # No notification comes when the lease is usable again.
         if is_listening and lease.all_announce_jobs and lease.usable:
@@ -307,9 +314,9 @@ class HandlerQueue:
             self.wake()
         for owner in added.owners:
             identity = self._identities.get(owner)
-            if identity is not None and identity not in self._waiting:
+            if identity is not None:
                 worker, _task = self._running[identity]
-                worker.notify(added.revision)
+                worker.announce(added.revision)
 
     def _choose_identity(self, target: str, spec: SubscriptionSpec) -> Identity:
         """Return an unused identity. Repeats of a subscription are named ``NAME#2`` and so on."""
@@ -355,12 +362,14 @@ class HandlerQueue:
         new = self._unregistered.copy()
         await self._register_local()
         is_start = bool(new or self._waiting)
-        self._note_waiting(await self._registry.take_over(self._local(), is_start=is_start))
+        waiting = await self._registry.take_over(self._local(), is_start=is_start)
+        self._note_waiting(waiting.identities)
+        self._is_wait_brief = waiting.is_brief
         if new:
             await self._register_local()  # those added meanwhile adopt too
             await self._registry.adopt({identity.target for identity in new})
         self._unregistered -= new
-        self._maintain_at = monotonic() + _MAINTENANCE_INTERVAL
+        self._maintain_at = 0.0 if waiting.is_brief else monotonic() + _MAINTENANCE_INTERVAL
 
     def _note_waiting(self, waiting: set[Identity]) -> None:
         now = monotonic()
@@ -391,7 +400,8 @@ class HandlerQueue:
                 self._running[identity] = worker, task
                 self._identities[identity.id] = identity
             # Without a revision it reads no jobs. It has joined, so nobody takes its jobs over.
-            worker.notify(None if identity in self._waiting else revisions.get(identity.id))
+            must_wait = identity in self._waiting or lease.id != self._lease_id
+            worker.notify(None if must_wait else revisions.get(identity.id))
 
     async def _remove_ended(self, lease: Lease) -> None:
         for identity, (worker, task) in list(self._running.items()):

@@ -22,13 +22,16 @@ from tidegate.events.outbox.database import OutboxDatabase, bind_fetch
 from tidegate.events.outbox.handlers.missed import match_inherited, match_lacking, match_missed
 from tidegate.events.outbox.handlers.owners import (
     NAME_MARK,
+    TAKEOVER_MARK,
     Identity,
     are_namesakes,
     are_versions,
+    can_go_last,
     choose_owners,
     compile_pattern,
     explain_refusals,
     is_ahead,
+    is_giving_way,
     list_successors,
     matching,
     overlap,
@@ -75,6 +78,13 @@ class Locked(NamedTuple):
     handlers: dict[str, HandlerRow]  # the subscriptions, by id
     last_job: int
     now: datetime
+
+
+class Waiting(NamedTuple):
+    """The subscriptions that must run no job yet, because another version may have their queue."""
+
+    identities: set[Identity]
+    is_brief: bool = False  # they only wait until other processes can see that they run
 
 
 class Registry:
@@ -307,41 +317,51 @@ class Registry:
                     await connection.execute(job.delete().where(unclaimed, self.has_id(moved)))
 
     @unit_of_work
-    async def take_over(self, local: Collection[Identity], *, is_start: bool) -> set[Identity]:
+    async def take_over(self, local: Collection[Identity], *, is_start: bool) -> Waiting:
         """Move the jobs of the stopped versions of these subscriptions to them.
 
         A version that is no longer active gets none of their jobs, so only a start looks at it.
-        Return the subscriptions that must run no job yet, because an older version has their queue.
+        A version looks stopped until its claim is stored, so until then it neither takes nor runs
+        jobs. Otherwise two starting versions would take each other's.
         """
         handlers = await self.read_handlers()
+        if not _list_rivals(local, handlers, is_start=is_start):
+            return Waiting(set())
         ids = {identity.id for identity in local}
-        own = [row for row in handlers.values() if row.id in ids]
-        others = _list_namesakes(local, handlers)
-        others = [row for row in others if is_start or row.state == "active"]
-        if not others:
-            return set()
         async with self._database.connect() as connection:
             running = await self.running(connection)
+        if versioned := _find_versioned(ids, handlers):
+            # Another version's move may be about to commit. Any later move sees these claims.
+            async with self._database.begin() as connection:
+                handlers = await self._lock(connection)
+                running = await self.running(connection)
+        own = [row for row in handlers.values() if row.id in ids]
+        others = _list_rivals(local, handlers, is_start=is_start)
+        unseen = {row.id for row in own if row.id in versioned and not _is_seen(row, running)}
         # These take nothing over yet, because the running version is the next in line.
-        behind = {
+        behind = unseen | {
             heir.id
             for heir in own
             if any(old.id in running and is_ahead(old, heir, handlers) for old in others)
         }
         waiting = behind.copy()
         for old in others:
-            if old.id in running:
-                continue
             heirs = [heir for heir in own if are_versions(old, heir, handlers)]
             if not heirs:
-                self._report_unrelated(old, own, handlers)
+                if old.id not in running:
+                    self._report_unrelated(old, own, handlers)
                 continue
-            blocked = {heir.id for heir in heirs if is_ahead(old, heir, handlers)}
+            gives_way = is_giving_way(old, heirs, handlers)
+            if old.id in running and not gives_way:
+                continue
+            blocked = {heir.id for heir in heirs if gives_way or is_ahead(old, heir, handlers)}
             if not (is_start or blocked) and old.now - old.created_at < _TIME_TO_JOIN:
                 continue
-            is_next = behind.isdisjoint(heir.id for heir in heirs)
-            if not (is_next and await self._move_to_versions(old.id, heirs)):
+            if not behind.isdisjoint(heir.id for heir in heirs):
                 waiting |= blocked
+                continue
+            if not await self._move_to_versions(old.id, heirs):
+                waiting |= {heir.id for heir in heirs} if is_start else blocked
                 continue
             pattern = compile_pattern(old.pattern)
             is_covered = any(compile_pattern(heir.pattern).covers(pattern) for heir in heirs)
@@ -352,7 +372,8 @@ class Registry:
                     old.name,
                     old.pattern,
                 )
-        return {identity for identity in local if identity.id in waiting}
+        identities = {identity for identity in local if identity.id in waiting}
+        return Waiting(identities, is_brief=bool(unseen))
 
     @unit_of_work
     async def purge(self, *conditions: sa.ColumnElement[bool]) -> int:
@@ -461,8 +482,8 @@ class Registry:
     async def _move_to_versions(self, old_id: str, heirs: Sequence[HandlerRow]) -> bool:
         """Move a stopped subscription's jobs, and mark it as replaced. Return false if it runs.
 
-        Its process may return at any time, and would run the jobs that remain before those that
-        have moved. So one transaction moves them all, unless that would block other writers.
+        One transaction moves them all, unless that would block other writers. After the first of
+        several, the subscription gives way, so the move continues even if its process returns.
         """
         job = self._job
         own = job.c.handler == old_id
@@ -471,14 +492,21 @@ class Registry:
             async with self._database.begin() as connection:
                 handlers = await self._lock(connection)
                 old = handlers.get(old_id)
-                if old is None or any(handlers[heir.id].state == "ended" for heir in heirs):
+                heirs = [handlers[heir.id] for heir in heirs]
+                running = await self.running(connection)
+                if old is None or not all(_is_seen(heir, running) for heir in heirs):
                     return False
+                gives_way = is_giving_way(old, heirs, handlers)
                 is_new = ~match_inherited(job, list_successors(old, handlers), stored)
                 is_new &= job.c.id > old.last_job
                 missed = [match_lacking(job, heir, stored) for heir in heirs]
                 chunk = own & is_new & sa.or_(*missed)
                 if last_id := await self._find_chunk_end(connection, chunk):
                     chunk &= job.c.id <= last_id
+                    if not gives_way and can_go_last(old, handlers):
+                        await self._unmark(connection, [old, *heirs])
+                        await connection.execute(self._build_insert(old_id + TAKEOVER_MARK, LOCK))
+                        await self._update(connection, [old_id], created_at=old.now)
                 elif unseen := await self.list_types(connection, own) - stored:
                     stored |= unseen
                     continue
@@ -488,17 +516,22 @@ class Registry:
                     await self._update(
                         connection, [old_id], state=state, successors=" ".join(sorted(successors))
                     )
+                    await self._unmark(connection, [old, *heirs])
                 for heir in heirs:
                     is_wanted = job.c.event_type.in_(select_types(heir, stored))
                     await self._insert_copies(connection, chunk & is_wanted, heir.id)
                 await connection.execute(job.delete().where(chunk))
                 # A worker that has started meanwhile may have read these jobs.
-                if old_id in await self.running(connection):
+                if not gives_way and old_id in await self.running(connection):
                     await connection.rollback()
                     return False
             if not last_id:
                 return True
             await asyncio.sleep(_TAKEOVER_PAUSE)
+
+    async def _unmark(self, connection: AsyncConnection, rows: Collection[HandlerRow]) -> None:
+        marks = [row.id + TAKEOVER_MARK for row in rows]
+        await connection.execute(self._handler.delete().where(self._handler.c.id.in_(marks)))
 
     async def _find_chunk_end(
         self, connection: AsyncConnection, chosen: sa.ColumnElement[bool]
@@ -579,6 +612,25 @@ def _list_namesakes(local: Collection[Identity], handlers: Handlers) -> list[Han
     names = {(identity.target, identity.name, identity.group_name) for identity in local}
     others = [row for row in handlers.values() if row.id not in ids]
     return [row for row in others if (row.target, row.name, row.group_name) in names]
+
+
+def _list_rivals(
+    local: Collection[Identity], handlers: Handlers, *, is_start: bool
+) -> list[HandlerRow]:
+    """Return the namesakes that may have jobs for these subscriptions."""
+    return [row for row in _list_namesakes(local, handlers) if is_start or row.state == "active"]
+
+
+def _find_versioned(ids: Collection[str], handlers: Handlers) -> set[str]:
+    """Return those of these subscriptions that have another version."""
+    own = [row for row in handlers.values() if row.id in ids]
+    others = [row for row in handlers.values() if row.id not in ids]
+    return {row.id for row in own if any(are_versions(row, old, handlers) for old in others)}
+
+
+def _is_seen(row: HandlerRow, running: Collection[str]) -> bool:
+    """Whether other processes can tell that a subscription runs."""
+    return row.state == "active" and row.id in running
 
 
 def _was_taken_over(handler_id: str, handlers: Mapping[str, HandlerRow]) -> bool:

@@ -162,6 +162,12 @@ class Worker:
             self._revision = revision
             self._rescan()
 
+    def announce(self, revision: str) -> None:
+        """Like `notify`, but a worker that waits for a takeover keeps waiting."""
+        self._check_slots()
+        if self._revision is not None:
+            self.notify(revision)
+
     def close(self) -> None:
         """Start no more jobs. `run` returns when the running ones are recorded."""
         if self._joined is not None:
@@ -257,6 +263,8 @@ class Worker:
             claim.after_crash = False
             self._crash_candidates = 2 * (_WINDOW + self._spec.concurrency)
         owned = _Ownership(lease.id, slots)
+        if owned.lease_id != self._owned.lease_id:
+            self._revision = None  # it has looked stopped, so another version may have its queue
         if owned != self._owned:
             self._owned = owned
             for job in self._held.values():
