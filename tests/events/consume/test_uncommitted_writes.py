@@ -227,6 +227,103 @@ async def test_postgres_reports_other_writes(app, db, engine, statement):
     assert_one_loss(await handle_in_flask(app, lambda: execute(db.session, statement)))
 
 
+LOCK = "SELECT * FROM credit FOR UPDATE"
+CALL = "SELECT add_credit(1)"
+IDLE_CALL = "SELECT add_credit(0)"
+UNDO = ["SAVEPOINT a", CALL, "ROLLBACK TO SAVEPOINT a"]
+HIDDEN_WRITES = [
+    [CALL, UPDATE_NOTHING],
+    [UPDATE_NOTHING, LOCK, CALL, IDLE_CALL],
+    ["DELETE FROM credit WHERE id = (SELECT add_credit (1))"],
+    [f"DO $$ BEGIN {INSERT}; END $$", UPDATE_NOTHING],
+    [f"WITH added AS ({INSERT}) {UPDATE_NOTHING}"],
+    ["TRUNCATE credit", UPDATE_NOTHING],
+    [INSERT, "LOCK credit", UPDATE_NOTHING],
+    [CALL, "SAVEPOINT a", INSERT, "ROLLBACK TO SAVEPOINT a"],
+]
+NO_WRITES = [
+    [IDLE_CALL, LOCK, UPDATE_NOTHING],
+    [LOCK, UPDATE_NOTHING, IDLE_CALL],
+    [LOCK, UPDATE_NOTHING, *UNDO],
+    [CALL, "COMMIT", LOCK, UPDATE_NOTHING],
+    [
+        IDLE_CALL,
+        "INSERT INTO credit VALUES (1, 1) ON CONFLICT (id) DO UPDATE SET id = 1 WHERE false",
+    ],
+]
+
+
+@pytest.mark.parametrize("url", ["postgres"], indirect=True)
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+async def test_writes_beside_a_statement_that_changed_nothing(app, engine, driver):
+    shop = sa.create_engine(engine.url.set(drivername=f"postgresql+{driver}"), pool_size=1)
+    session = orm.Session(shop)
+    app.teardown_appcontext(lambda _: session.close())
+    body = "INSERT INTO credit (number) SELECT generate_series(1, $1); SELECT -1"
+    execute(session, f"CREATE FUNCTION add_credit(int) RETURNS int LANGUAGE sql AS '{body}'")
+    for statements in HIDDEN_WRITES + NO_WRITES:
+        execute(session, INSERT)  # the server still counts this in the next transaction
+        session.commit()
+        errors = await handle_in_flask(app, lambda _, sql=statements: execute(session, *sql))
+        assert len(errors) == (statements in HIDDEN_WRITES), statements
+        assert all(LOST in error for error in errors)
+    shop.dispose()
+
+
+@pytest.mark.parametrize("url", [MARIADB], indirect=True)
+async def test_a_function_on_mariadb(app, db, engine):
+    body = "BEGIN INSERT INTO credit (number) SELECT n FROM DUAL WHERE n > 0; RETURN n; END"
+    with engine.begin() as connection:
+        execute(connection, f"CREATE FUNCTION add_credit(n int) RETURNS int DETERMINISTIC {body}")
+
+    async def handle(*statements):
+        return await handle_in_flask(app, lambda: execute(db.session, *statements))
+
+    assert_one_loss(await handle(CALL, UPDATE_NOTHING))
+    assert await handle(IDLE_CALL, LOCK, UPDATE_NOTHING) == []
+    assert await handle(LOCK, *UNDO) == []
+    assert read_numbers(engine) == []
+
+
+async def test_a_write_through_a_view_on_sqlite(engine, run_jobs):
+    with engine.begin() as connection:
+        execute(
+            connection,
+            "CREATE VIEW credits AS SELECT number FROM credit",
+            f"CREATE TRIGGER redirect INSTEAD OF INSERT ON credits BEGIN {INSERT}; END",
+        )
+
+    def grant(_number):
+        execute(orm.Session(engine), "INSERT INTO credits VALUES (1)", UPDATE_NOTHING)
+        gc.collect()
+
+    assert_one_loss(await run_jobs(grant))
+
+
+@pytest.mark.parametrize("url", ["postgres", MARIADB], indirect=True)
+async def test_a_two_phase_session(app, engine):
+    session = orm.Session(engine, twophase=True)
+    app.teardown_appcontext(lambda _: session.close())
+    assert_one_loss(await handle_in_flask(app, lambda: execute(session, INSERT)))
+    assert await handle_in_flask(app, lambda: execute(session, LOCK, UPDATE_NOTHING)) == []
+    assert read_numbers(engine) == []
+
+
+@pytest.mark.parametrize("url", [MARIADB], indirect=True)
+@pytest.mark.parametrize("prepares", [False, True])
+async def test_a_teardown_may_commit_in_two_phases(app, engine, prepares):
+    session = orm.Session(engine, twophase=True)
+    app.teardown_appcontext(lambda _: session.commit())
+
+    def grant():
+        execute(session, INSERT)
+        if prepares:
+            session.prepare()
+
+    assert await handle_in_flask(app, grant) == []
+    assert read_numbers(engine) == [1]
+
+
 @pytest.mark.parametrize("write", [add, flush])
 @pytest.mark.parametrize("fails_afterwards", [False, True])
 async def test_a_teardown_may_commit(app, db, engine, write, fails_afterwards):

@@ -202,7 +202,7 @@ def _note_session(session: Any, transaction: Any) -> None:
         _note_begin(session)
 
 
-def _note_connection(connection: Any) -> None:
+def _note_connection(connection: Any, *_: object) -> None:
     _note_begin(connection)
     if connection in _begun_by:
         _statements[connection] = StatementLog()
@@ -269,6 +269,16 @@ def _note_join(session: Any, transaction: Any, connection: Any) -> None:
         begun[session] = False
 
 
+def _expect_statement(connection: Any, _cursor: object, statement: object, *_: object) -> None:
+    if _thread.transactions is not None and _note_use(connection):
+        _statements[connection].expect(read_sent_text(statement, connection), connection)
+
+
+def _note_prepare(connection: Any, *_: object) -> None:
+    if connection in _statements:
+        _statements[connection].is_prepared = True
+
+
 def _note_statement(connection: Any, cursor: object, statement: object, *_: object) -> None:
     if call := _note_use(connection):
         statements = _statements[connection]
@@ -288,7 +298,7 @@ def _check_session_commit(session: Any) -> None:
         call.check_commit()
 
 
-def _note_connection_commit(connection: Any) -> None:
+def _note_connection_commit(connection: Any, *_: object) -> None:
     """An error here would leave the connection unusable, so the call fails at its end."""
     call = _thread.transactions
     if call and call.is_undone(connection):
@@ -307,8 +317,12 @@ _LISTENERS: Final[dict[str, tuple[str, dict[str, Callable[..., None]]]]] = {
         "Engine",
         {
             "begin": _note_connection,
+            "begin_twophase": _note_connection,
+            "before_cursor_execute": _expect_statement,
             "after_cursor_execute": _note_statement,
+            "prepare_twophase": _note_prepare,
             "commit": _note_connection_commit,
+            "commit_twophase": _note_connection_commit,
         },
     ),
     "sqlalchemy.orm": (

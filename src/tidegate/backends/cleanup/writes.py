@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import os
 import re
+import secrets
 import sys
+import time
 from contextlib import closing, suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
@@ -27,12 +29,28 @@ SELECT 1 FROM pg_locks JOIN pg_class ON pg_class.oid = relation
 WHERE txid_current_if_assigned() IS NOT NULL AND pid = pg_backend_pid()
     AND mode NOT IN ('AccessShareLock', 'RowShareLock')
     AND relkind = 'r' AND relpersistence <> 't' AND relnamespace <> 'pg_catalog'::regnamespace
-    AND (pg_class.xmin::text::bigint = mod(txid_current_if_assigned(), 4294967296)
-        OR NOT current_setting('track_counts')::boolean
-        OR pg_stat_get_xact_tuples_inserted(relation) + pg_stat_get_xact_tuples_updated(relation)
-            + pg_stat_get_xact_tuples_deleted(relation) > 0)
+    AND (pg_class.xmin::text::bigint = mod(txid_current_if_assigned(), 4294967296) OR {})
 LIMIT 1
 """
+# It includes the connection's last transactions, until the server has reported their statistics.
+_POSTGRES_COUNTER: Final = """pg_stat_get_xact_tuples_inserted(pg_class.oid)
+    + pg_stat_get_xact_tuples_updated(pg_class.oid) + pg_stat_get_xact_tuples_deleted(pg_class.oid)
+"""
+_POSTGRES_HAS_COUNTED: Final = (
+    f"NOT current_setting('track_counts')::boolean OR {_POSTGRES_COUNTER} > 0"
+)
+_POSTGRES_COUNTERS: Final = (
+    f"SELECT oid::bigint, {_POSTGRES_COUNTER} FROM pg_class "  # noqa: S608 - a constant
+    f"WHERE relkind = 'r' AND {_POSTGRES_COUNTER} > 0"
+)
+# The server refreshes this table only after 0.1 s without a reader. A current row has this query,
+# with its random token. Temporary tables take no locks.
+_MYSQL_HAS_WRITTEN: Final = """
+SELECT '{token}', trx_query LIKE '%{token}%', trx_rows_modified > 0 AND trx_tables_locked > 0
+FROM (SELECT 1) AS one
+    LEFT JOIN information_schema.innodb_trx ON trx_mysql_thread_id = CONNECTION_ID()
+"""
+_MYSQL_PAUSES: Final = (0.0, 0.11, 0.2)
 
 _COMMENTS: Final = r"(?:[\s(]|--[^\n]*|\#[^\n]*|/\*.*?\*/)*+"
 _FIRST_WORD: Final = re.compile(rf"{_COMMENTS}(\w+)", re.DOTALL)
@@ -41,6 +59,15 @@ _QUOTED: Final = re.compile(r"'[^']*'")
 _CREATES_TEMPORARY: Final = re.compile(rf"{_COMMENTS}CREATE\s+TEMP", re.IGNORECASE | re.DOTALL)
 _WRITES: Final = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE", "MERGE"})
 _READS: Final = frozenset({"SELECT", "WITH", "SHOW", "SET", "PRAGMA", "EXPLAIN", "RELEASE"})
+_ENDS: Final = frozenset({"COMMIT", "END", "ABORT"})
+# A name before a parenthesis, unless it is that of a table, an alias or a type.
+_CALL: Final = re.compile(r"""(?:\b(?:INTO|AS)\s+|::)[\w."]+|\b(\w++)"?\s*\(""", re.IGNORECASE)
+# Frequent words before a parenthesis that write nothing. Any other word only costs a query.
+_HARMLESS_CALLS: Final = re.compile(
+    r"ALL|AND|ANY|AS|AVG|BY|CAST|COALESCE|CONFLICT|COUNT|ELSE|EXISTS|FILTER|FROM|IN|JOIN|LOWER|MAX"
+    r"|MIN|NOT|NOW|ON|OR|OVER|SELECT|SET|SUM|THEN|UNION|UPPER|USING|VALUES|WHEN|WHERE",
+    re.IGNORECASE,
+)
 _MAY_COMMIT: Final = frozenset({"commit", "__exit__", "cursor", "execute", "executescript"})
 
 
@@ -49,12 +76,31 @@ class StatementLog:
 
     def __init__(self) -> None:
         self.has_changed_rows = False
+        self.is_prepared = False  # the server has stored it, and any connection may commit it
         self._has_tried_to_write = False
         self._has_temporary_table = False
-        self._savepoints: dict[str, bool] = {}  # `has_changed_rows` when each was created
-        # sqlite3 counts the rows of a statement with RETURNING only once they have been fetched.
-        # This is its `total_changes` before that, until `_count_fetched_rows` compares it.
+        # `has_changed_rows` and `_has_tried_to_write` when each was created.
+        self._savepoints: dict[str, tuple[bool, bool]] = {}
+        # PostgreSQL's counters by table, from before the first statement that may hide a write.
+        self._counters: dict[int, int] | None = None
+        self._may_have_hidden_writes = False  # on MySQL, which has no such counters
+        # sqlite3's row count omits the writes of triggers, and rows of RETURNING that have not been
+        # fetched. So its `total_changes` is read before a write, and kept if the count is 0.
+        self._changes_before_write = 0
         self._changes_before_fetch: int | None = None
+
+    def expect(self, statement: str, connection: Any) -> None:
+        """Read the counters that will show the writes which a statement does not report."""
+        dialect = connection.dialect.name
+        if dialect in ("mysql", "mariadb") and not self._may_have_hidden_writes:
+            self._may_have_hidden_writes = _may_hide_write(statement)
+        if self.has_changed_rows:
+            return
+        if dialect == "sqlite":
+            self._count_fetched_rows(connection)
+            self._changes_before_write = _read_total_changes(connection)
+        elif dialect == "postgresql" and self._counters is None and _may_hide_write(statement):
+            self._counters = _read_postgres_counters(connection.connection.dbapi_connection)
 
     def add(self, statement: str, cursor: Any, connection: Any) -> None:
         """Note a statement that has succeeded."""
@@ -64,20 +110,30 @@ class StatementLog:
             self._has_tried_to_write = True
             if cursor.rowcount != 0:
                 self.has_changed_rows = True
-            elif cursor.description and connection.dialect.name == "sqlite":
-                self._changes_before_fetch = _read_total_changes(connection)
+            elif connection.dialect.name == "sqlite":
+                self._changes_before_fetch = self._changes_before_write
+                self.has_changed_rows |= (
+                    _read_total_changes(connection) > self._changes_before_write
+                )
         elif verb == "SAVEPOINT":
-            self._savepoints[statement.rsplit(maxsplit=1)[-1]] = self.has_changed_rows
+            name = statement.rsplit(maxsplit=1)[-1]
+            self._savepoints[name] = self.has_changed_rows, self._has_tried_to_write
         elif verb == "ROLLBACK":
-            self.has_changed_rows = self._savepoints.get(statement.rsplit(maxsplit=1)[-1], False)
-        elif verb not in _READS:
-            self.has_changed_rows = False  # it may commit, as DDL and procedures do on MySQL
+            name = statement.rsplit(maxsplit=1)[-1]
+            unknown = False, self._has_tried_to_write
+            self.has_changed_rows, self._has_tried_to_write = self._savepoints.get(name, unknown)
+            self._counters = None  # the server keeps counting what was undone
+        elif _may_commit(verb, connection.dialect.name):
+            self.has_changed_rows = False
             self._has_tried_to_write = False
+            self._counters = None
             if _CREATES_TEMPORARY.match(statement):
                 self._has_temporary_table = True
 
     def has_uncommitted_writes(self, connection: Any) -> bool:
         """Confirm the log with the driver, which the application may also have used directly."""
+        if self.is_prepared:
+            return False
         try:
             return not connection.invalidated and self._ask_driver(connection)
         except Exception:  # noqa: BLE001 - the connection is lost, or the driver cannot tell
@@ -87,11 +143,12 @@ class StatementLog:
         self._count_fetched_rows(connection)
         driver = connection.connection.dbapi_connection
         if connection.dialect.name == "postgresql":
-            # The server also sees a function's writes, but it counts those of past transactions.
-            changed_nothing = self._has_tried_to_write and not self.has_changed_rows
-            return not changed_nothing and _ask_postgres(driver)
+            if self._has_tried_to_write and not self.has_changed_rows:
+                # That statement has locked a table whose counter may be from a past transaction.
+                return _ask_postgres(driver, _match_growth(self._counters))
+            return _ask_postgres(driver)
         if not self.has_changed_rows:
-            return False
+            return self._may_have_hidden_writes and _ask_mysql(driver)
         if hasattr(driver, "total_changes"):
             return has_uncommitted_writes(driver)
         if self._has_temporary_table:
@@ -118,6 +175,23 @@ def _read_verb(statement: str) -> str:
     if verb == "WITH" and _WRITE_AFTER_WITH.search(_QUOTED.sub("", statement)):
         return "UPDATE"
     return verb
+
+
+def _may_commit(verb: str, dialect: str) -> bool:
+    """On MySQL, for example, DDL and procedures do."""
+    return verb in _ENDS if dialect == "postgresql" else verb not in _READS
+
+
+def _may_hide_write(statement: str) -> bool:
+    """Return whether a statement may change rows that its row count omits."""
+    first_word = _FIRST_WORD.match(statement)
+    verb = first_word[1].upper() if first_word else ""
+    if verb in ("CALL", "DO", "COPY", "EXECUTE") or (verb == "WITH" and is_write(statement)):
+        return True
+    if verb not in _WRITES and verb not in ("SELECT", "WITH", "VALUES"):
+        return False
+    names = (call[1] for call in _CALL.finditer(statement) if call[1])
+    return not all(map(_HARMLESS_CALLS.fullmatch, names))
 
 
 def has_unflushed_writes(session: Any) -> bool:
@@ -210,10 +284,41 @@ def _read_total_changes(connection: Any) -> int:
     return int(getattr(connection.connection.driver_connection, "total_changes", 0))
 
 
-def _ask_postgres(driver: Any) -> bool:
+def _read_postgres_counters(driver: Any) -> dict[int, int] | None:
+    # The connection may be lost, or its transaction aborted. The application's statement says so.
+    with suppress(Exception):
+        if not driver.autocommit:
+            with closing(driver.cursor()) as cursor:
+                cursor.execute(_POSTGRES_COUNTERS)
+                return {int(table): int(count) for table, count in cursor.fetchall()}
+    return None
+
+
+def _match_growth(counters: dict[int, int] | None) -> str:
+    """Return the SQL condition that a table's counter has grown."""
+    if counters is None:
+        return "false"
+    cases = "".join(f"WHEN {table} THEN {count} " for table, count in counters.items())
+    before = f"CASE pg_class.oid::bigint {cases}ELSE 0 END" if cases else "0"
+    return f"{_POSTGRES_COUNTER} > {before}"
+
+
+def _ask_postgres(driver: Any, has_counted: str = _POSTGRES_HAS_COUNTED) -> bool:
     with closing(driver.cursor()) as cursor:
-        cursor.execute(_POSTGRES_HAS_WRITTEN)
+        cursor.execute(_POSTGRES_HAS_WRITTEN.format(has_counted))
         return cursor.fetchone() is not None
+
+
+def _ask_mysql(driver: Any) -> bool:
+    """Raises without the ``PROCESS`` privilege, which leaves the transaction intact."""
+    with closing(driver.cursor()) as cursor:
+        for pause in _MYSQL_PAUSES:
+            time.sleep(pause)
+            cursor.execute(_MYSQL_HAS_WRITTEN.format(token=secrets.token_hex(8)))
+            [(_token, is_current, has_written)] = cursor.fetchall()
+            if is_current:
+                return bool(has_written)
+    return False
 
 
 def _list_sqlite_files(driver: Any) -> list[str]:
