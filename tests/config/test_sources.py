@@ -183,7 +183,7 @@ def test_from_mapping_yields_settings():
             {"server": {"max_sessions": 0}},
             "server.max_sessions must be an integer of at least 1",
         ),
-        ({"server": {"host": ""}}, 'server.host must be an address or a host name, not ""'),
+        ({"server": {"host": ""}}, 'server.host is empty; remove it, or set it to an address'),
         ({"server": {"host": "a b"}}, 'server.host must be an address or a host name, not "a b"'),
         ({"server": {"host": "ab\x1b" * 100}}, "ab\\x1bab"),
         (
@@ -296,7 +296,7 @@ def test_a_known_namespace_keeps_its_case():
         ("TIDEGATE__SERVER__PORT", "80 ", 'from 0 to 65535, not "80 "'),
         ("TIDEGATE__SERVER__DEV", "on", 'must be true or false, not "on"'),
         ("TIDEGATE__GATEWAY__HEARTBEAT", "soon", 'more than 0, not "soon"'),
-        ("TIDEGATE__SERVER__TOKEN", "", "must be visible ASCII"),
+        ("TIDEGATE__SERVER__TOKEN", "", "is empty"),
         ("TIDEGATE__SERVER__TOKEN", "s3 cret", "must be visible ASCII"),
         ("TIDEGATE__NAMESPACES__ROOM__SLOW", "x", 'must be "evict" or'),
     ],

@@ -227,8 +227,16 @@ class Block(TypedDict):
     text: str
 
 
+class Quote(TypedDict):
+    content: Iterable[Block]
+
+
+class Link(TypedDict):
+    content: list[Keys]
+
+
 class Message(TypedDict):
-    content: str | Iterable[Block]
+    content: str | Iterable[Block | Quote | Link]
 
 
 @event("chat.saved")
@@ -237,7 +245,8 @@ class Chat(pydantic.BaseModel):
 
 
 async def test_an_iterable_in_a_union_keeps_its_items():
-    chat = {"messages": [{"content": "Hi"}, {"content": [{"text": "Hello"}]}]}
+    quote = {"content": [{"text": "Quoted"}]}
+    chat = {"messages": [{"content": "Hi"}, {"content": [{"text": "Hello"}, quote]}]}
     assert publish(Chat(**chat)) == chat
     received = []
     async with EventBus() as bus:
@@ -307,7 +316,7 @@ def test_a_null_may_stand_beside_a_generic_class_or_a_dict_with_declared_keys():
 
     sent = publish(Paged(Page(Card(**ANN)), Step(None, ANN)))
     assert sent == {"page": {"item": ANN}, "step": {"loss": None, "member": ANN}}
-    assert "private" not in str(publish(Paged(Page(Account(**ROW)), Step(None))))
+    assert publish(Paged(Page(Account(**ROW)), Step(float("nan"), Account(**ROW)))) == sent
 
 
 @pytest.mark.parametrize("member", [Account(**ROW), ROW, [Account(**ROW)]])

@@ -165,7 +165,7 @@ PREFLIGHT = {
 
 
 async def test_no_origin_is_allowed_by_default():
-    async with Served() as served:
+    async with Served(token="t") as served:
         answer = await served.client.get("/capabilities", headers={"Origin": "https://a.example"})
         assert not any(name.startswith("access-control") for name in answer.headers)
 

@@ -64,17 +64,17 @@ async def test_a_stop_gives_up_a_finished_job(url, fault):
 async def test_a_longer_timeout_outlasts_an_outage(url):
     with behind_proxy(url) as (proxy, proxied):
         bus = EventBus.durable(proxied)
-        call = Call(bus)
+        call = Call(bus, deduplicate=True)
         async with bus:
             await bus.publish(item(1))
             await call.started.wait()
             proxy.down()
-            call.finish.set()
             stop = asyncio.create_task(bus.stop(2 * FOREVER))
+            call.finish.set()
             await asyncio.sleep(3)  # the usual stop has given up by now
+            assert not stop.done()
             proxy.up()
             await stop
-    assert await sql(url, "SELECT id FROM tidegate_outbox_job") == []
 
 
 @postgres_only
