@@ -78,6 +78,7 @@ def test_a_channel_is_refused_unless_each_worker_feeds_its_own_clients(name):
         assert read_statuses(server, OWN) == {200}
         assert read_statuses(server, ["channel", "unentered", "lifespan"]) == {500}
         assert read_statuses(server, ROOMS, routes=["rooms"]) == {500}
+        assert read_statuses(server, ["job"] * 3, routes=["rooms"]) == {200, 500}
         wait_until(lambda: "pass per_process=True to EventStream" in server.output)
 
 

@@ -43,6 +43,7 @@ class Room:
 weak_channels = weakref.WeakValueDictionary()
 find_room = cache(lambda _: Room())
 tasks = set()
+jobs = {}
 
 
 def stream_own_work(request):
@@ -76,6 +77,15 @@ def build_closure():
     return lambda _: rooms.setdefault("a", Room()).channel
 
 
+async def find_job(request):
+    """Give an unknown job an empty stream, and create it for the next request."""
+    if "job" in jobs:
+        return EventStream(jobs["job"], request)
+    response = EventStream(Channel(), request)
+    jobs["job"] = Channel()
+    return response
+
+
 ROOMS = {
     "class": lambda _: Room.everywhere.setdefault("a", Room()).channel,
     "weak": lambda _: weak_channels.setdefault("a", Channel()),
@@ -106,6 +116,7 @@ async def stream(request):
 app = Starlette(
     routes=[
         Route("/healthz", lambda _: Response()),
+        Route("/rooms/job", find_job),
         Route("/async/{name}", stream),
         Route("/sync/{name}", stream_from_thread),
         *(Route(f"/rooms/{name}", stream_room(find)) for name, find in ROOMS.items()),

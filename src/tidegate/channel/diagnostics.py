@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable
@@ -19,6 +20,15 @@ _GENERATIONS: Final = 8
 _serials: Final = count()
 
 
+def get_task_name() -> str | None:
+    """Return the name of the running task, or ``None`` in a thread without one."""
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:
+        return None
+    return task and task.get_name()
+
+
 class Diagnostics:
     """Queues reports and emits them in order once the channel's state is consistent.
 
@@ -26,11 +36,13 @@ class Diagnostics:
     returns. To prevent an endless loop, reports beyond eight such generations are only logged.
     """
 
-    __slots__ = ("_callback", "_generation", "_name", "_pending", "serial")
+    __slots__ = ("_callback", "_generation", "_name", "_pending", "creator", "serial")
 
     def __init__(self, name: str, callback: DiagnosticCallback | None) -> None:
         self._name = name
-        self.serial = next(_serials)  # the channel's, which has no room for another attribute
+        # Both are the channel's, which has no room for another attribute.
+        self.serial = next(_serials)
+        self.creator = get_task_name()
         self._callback = callback
         self._pending: deque[tuple[int, DiagnosticKind, dict[str, Any]]] = deque()
         # Generation of the report being handled, or 0 outside a callback.

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from tidegate.channel.diagnostics import get_task_name
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -40,6 +42,11 @@ def close_with(channel: Channel, event_type: str, data: Any, *, keep_history: bo
 def get_serial(channel: Channel) -> int:
     """Return a number that is higher for a newer channel. Any thread may ask."""
     return channel._diagnostics.serial
+
+
+def is_from_other_task(channel: Channel) -> bool:
+    """Return whether a task has created a channel, and is not the running one."""
+    return channel._diagnostics.creator not in (None, get_task_name())
 
 
 def has_ended(channel: Channel) -> bool:

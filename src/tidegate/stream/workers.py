@@ -50,7 +50,8 @@ _MAX_HOLDERS: Final = 200
 _allowed: Final[WeakSet[Channel]] = WeakSet()
 _unstored: Final[WeakSet[Channel]] = WeakSet()  # those that a request has streamed as its own
 # The search scans the heap, which is too slow for every request. For an endpoint's id, this is the
-# serial number of the first channel that it has created for itself. Its newer ones are trusted.
+# serial number of the first channel that it has created for itself. Its newer ones are trusted,
+# unless another request's task has created them.
 _first_unstored: Final[dict[int, int]] = {}
 
 
@@ -65,7 +66,8 @@ def check_workers(channel: Channel, scope: Scope) -> None:
         return
     endpoint = id(scope.get("route_handler") or scope.get("endpoint"))  # Litestar, or Starlette
     serial = lifecycle.get_serial(channel)
-    if serial > _first_unstored.get(endpoint, serial) and channel not in _unstored:
+    is_new = channel not in _unstored and not lifecycle.is_from_other_task(channel)
+    if is_new and serial > _first_unstored.get(endpoint, serial):
         _unstored.add(channel)
         return
     try:

@@ -119,9 +119,10 @@ async def test_a_call_that_outlasts_the_outage_has_its_job_deleted(url):
 
 
 @postgres_only
-async def test_a_stop_waits_for_a_locked_server_that_has_no_connection_left(url, monkeypatch):
+@pytest.mark.parametrize("error", [asyncpg.TooManyConnectionsError, asyncpg.InvalidPasswordError])
+async def test_a_stop_waits_for_a_locked_server_that_refuses_new_logins(url, monkeypatch, error):
     async def refuse(**_):
-        raise asyncpg.TooManyConnectionsError
+        raise error
 
     bus = make_bus(url)
     call = Call(bus)

@@ -77,8 +77,9 @@ TIMEOUT: Final = 30.0
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _CANCEL_TIMEOUT: Final = 1.0
-_TOO_MANY_CONNECTIONS: Final = "53300"
-_MYSQL_TOO_MANY_CONNECTIONS: Final = ((1040,), (1203,), (1226,))
+# A server that is full, or that rejects a rotated password, still serves the open connections.
+_LOGIN_REFUSALS: Final = ("53300", "28000", "28P01")
+_MYSQL_LOGIN_REFUSALS: Final = ((1040,), (1045,), (1203,), (1226,))
 _DRIVERS: Final = {
     "postgresql": ("asyncpg", "postgres"),
     "mysql": ("asyncmy", "mysql"),
@@ -263,13 +264,13 @@ class Database:
                 watchdog.cancel()
 
     async def responds(self) -> bool:
-        """Return whether the server answers on a new connection, if only to say that it is full."""
+        """Return whether the server answers on a new connection, if only to refuse the login."""
         try:
             await self._probe("SELECT 1")
         except Exception as error:  # noqa: BLE001 - each driver has its own errors
             if self.dialect == "mysql":
-                return error.args[:1] in _MYSQL_TOO_MANY_CONNECTIONS
-            return getattr(error, "sqlstate", None) == _TOO_MANY_CONNECTIONS
+                return error.args[:1] in _MYSQL_LOGIN_REFUSALS
+            return getattr(error, "sqlstate", None) in _LOGIN_REFUSALS
         return True
 
     def take_turn(self) -> AbstractAsyncContextManager[None]:
