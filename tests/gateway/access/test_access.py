@@ -25,7 +25,7 @@ from tests.gateway.access.support import (
 from tests.gateway.requests import Stream
 from tests.gateway.support import damaged
 from tests.support.servers import open_stream, serve_app
-from tidegate.config import AccessConfig
+from tidegate.config import AccessConfig, GatewayConfig
 from tidegate.errors import AccessDenied
 from tidegate.gateway import Gateway, Namespace
 from tidegate.gateway.access import Grant
@@ -79,7 +79,7 @@ def serving(access=None, **options):
 @pytest.fixture(scope="module")
 def served():
     access = AccessConfig(jwt_key=SECRET, api_keys=(KEY,), issuer="me", audience="live")
-    with serving(access) as server:
+    with serving(access, gateway=GatewayConfig(broker="memory:")) as server:
         yield server
 
 
@@ -596,7 +596,6 @@ async def authorize(request, channels):
 
 def test_authorize_callback_grants_permissions(caplog):
     gateway = Gateway(
-        "memory:",
         authorize=authorize,
         namespaces=[Namespace(name="user"), Namespace(name="news", anonymous=True)],
     )
