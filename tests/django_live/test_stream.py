@@ -34,7 +34,7 @@ def first(request, kind):
 
 def news(request):
     with translation.override("de"):  # like a tenant that the view selects
-        return stream(request, (f"news:{translation.get_language()}" for _ in range(1)))
+        return stream(request, (f"{key}:{translation.get_language()}" for key in ["news", "café"]))
 
 def leave(request):
     get_gateway().sync.publish("user:1", "left", reauthorize=True)
@@ -63,7 +63,9 @@ def read_first_frame(url):
 
 
 def test_lazy_channels_are_read_inside_an_atomic_view(url):
-    assert '"news:de"' in read_first_frame(f"{url}/news")
+    opening = read_first_frame(f"{url}/news")
+    assert '"news:de"' in opening
+    assert '"café:de"' in opening  # it is stored as a hash
 
 
 def test_an_event_during_the_authorization_of_the_first_stream_counts(url):
