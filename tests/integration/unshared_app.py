@@ -43,7 +43,7 @@ class Room:
 weak_channels = weakref.WeakValueDictionary()
 find_room = cache(lambda _: Room())
 tasks = set()
-jobs = {}
+jobs = []
 
 
 def stream_own_work(request):
@@ -78,12 +78,11 @@ def build_closure():
 
 
 async def find_job(request):
-    """Give an unknown job an empty stream, and create it for the next request."""
-    if "job" in jobs:
-        return EventStream(jobs["job"], request)
-    response = EventStream(Channel(), request)
-    jobs["job"] = Channel()
-    return response
+    """Stream the job that the previous request has stored, or else an empty channel."""
+    try:
+        return EventStream(jobs[-1] if jobs else Channel(), request)
+    finally:
+        jobs.append(Channel())
 
 
 ROOMS = {
