@@ -347,15 +347,16 @@ class Registry:
         waiting = behind.copy()
         for old in others:
             heirs = [heir for heir in own if are_versions(old, heir, handlers)]
+            may_be_starting = not is_start and old.now - old.created_at < _TIME_TO_JOIN
             if not heirs:
-                if old.id not in running:
+                if old.id not in running and not may_be_starting:
                     self._report_unrelated(old, own, handlers)
                 continue
             gives_way = is_giving_way(old, heirs, handlers)
             if old.id in running and not gives_way:
                 continue
             blocked = {heir.id for heir in heirs if gives_way or is_ahead(old, heir, handlers)}
-            if not (is_start or blocked) and old.now - old.created_at < _TIME_TO_JOIN:
+            if may_be_starting and not blocked:
                 continue
             if not behind.isdisjoint(heir.id for heir in heirs):
                 waiting |= blocked
