@@ -26,7 +26,7 @@ def get_task_name() -> str | None:
         task = asyncio.current_task()
     except RuntimeError:
         return None
-    return task and task.get_name()
+    return None if task is None else task.get_name()
 
 
 class Diagnostics:
