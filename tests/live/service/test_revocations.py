@@ -11,6 +11,7 @@ from starlette.applications import Starlette
 from starlette.testclient import TestClient
 
 from tests.support.ports import free_port
+from tests.support.servers import serve_app
 from tidegate import Gateway, Live
 from tidegate.errors import BrokerUnavailable, RevocationNotStored
 
@@ -134,5 +135,5 @@ def test_the_lifespan_around_a_router_loads_a_ban_list_during_an_outage(unreacha
         app.mount("/shop", part)
     else:
         app.include_router(part)
-    with TestClient(app):
+    with serve_app(app):
         assert is_revoked(unreachable.gateway)
