@@ -183,7 +183,7 @@ def test_from_mapping_yields_settings():
             {"server": {"max_sessions": 0}},
             "server.max_sessions must be an integer of at least 1",
         ),
-        ({"server": {"host": ""}}, 'server.host is empty; remove it, or set it to an address'),
+        ({"server": {"host": ""}}, "server.host is empty; remove it, or set it to an address"),
         ({"server": {"host": "a b"}}, 'server.host must be an address or a host name, not "a b"'),
         ({"server": {"host": "ab\x1b" * 100}}, "ab\\x1bab"),
         (

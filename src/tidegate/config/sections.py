@@ -97,7 +97,10 @@ class GatewayConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             from_environ=True,
         ),
     ] = None
-    """The broker, which holds the history of channels. If unset, it is ``memory:``."""
+    """The broker, which holds the history of channels.
+
+    If unset, the history is in memory, and a revocation fails because it would not last.
+    """
     data: Annotated[str | None, string("a folder", r"[^\0]{1,4096}")] = None
     """A directory for the SQLite broker's ``tidegate.sqlite``, created if missing.
 

@@ -192,14 +192,12 @@ async def test_calls_may_take_turns(db, engine, turn):
     assert read_balances(engine) == [0, 5]
 
 
-async def test_a_failed_flush_does_not_fail_the_next_turn(db, engine):
-    def violate(db):
-        db.info["account"].balance = None
+async def test_a_failed_flush_does_not_hide_the_loss_of_a_change(db):
+    def add_invalid(db):
+        db.add(Account(balance=None))
 
-    steps = ("b", start), ("a", read), ("a", violate), ("a", commit)
-    errors = await play(db, *steps, ("b", add), ("b", commit), ("b", end))
-    assert [*errors] == ["a"]
-    assert read_balances(engine) == [0, 5]
+    steps = ("a", add_invalid), ("b", change), ("a", commit)
+    assert REFUSAL in (await play(db, *steps, ("b", commit)))["b"]
 
 
 async def test_a_scoped_session_is_not_shared(engine):

@@ -270,21 +270,6 @@ async def test_writes_beside_a_statement_that_changed_nothing(app, engine, drive
     shop.dispose()
 
 
-@pytest.mark.parametrize("url", [MARIADB], indirect=True)
-async def test_a_function_on_mariadb(app, db, engine):
-    body = "BEGIN INSERT INTO credit (number) SELECT n FROM DUAL WHERE n > 0; RETURN n; END"
-    with engine.begin() as connection:
-        execute(connection, f"CREATE FUNCTION add_credit(n int) RETURNS int DETERMINISTIC {body}")
-
-    async def handle(*statements):
-        return await handle_in_flask(app, lambda: execute(db.session, *statements))
-
-    assert_one_loss(await handle(CALL, UPDATE_NOTHING))
-    assert await handle(IDLE_CALL, LOCK, UPDATE_NOTHING) == []
-    assert await handle(LOCK, *UNDO) == []
-    assert read_numbers(engine) == []
-
-
 async def test_a_write_through_a_view_on_sqlite(engine, run_jobs):
     with engine.begin() as connection:
         execute(

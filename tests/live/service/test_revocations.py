@@ -120,6 +120,14 @@ def test_a_lifespan_loads_a_ban_list_during_an_outage(unreachable, framework):
         assert is_revoked(unreachable.gateway)
 
 
+async def test_a_script_that_has_entered_the_lifespan_learns_of_an_outage(unreachable):
+    app = FastAPI()
+    unreachable.channels(app, "/live")(choose)
+    async with app.router.lifespan_context(app):
+        with pytest.raises(BrokerUnavailable):
+            await unreachable.gateway.revoke(user="ada")
+
+
 @pytest.mark.parametrize("is_mounted", [False, True])
 def test_the_lifespan_around_a_router_loads_a_ban_list_during_an_outage(unreachable, is_mounted):
     @asynccontextmanager

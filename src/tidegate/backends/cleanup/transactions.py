@@ -111,8 +111,6 @@ class Transactions:
                 self.is_shared = True
                 return
             self._rolled_back.add(ref(owner))
-            if not getattr(owner, "is_active", True):  # a failed flush has already rolled back
-                _doubtful.discard(owner)
             if owner in _doubtful:
                 self._report_loss(owner)
             with suppress(Exception):  # a lost connection must not replace the call's error

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import os
 import re
-import secrets
 import sys
-import time
 from contextlib import closing, suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
@@ -43,14 +41,6 @@ _POSTGRES_COUNTERS: Final = (
     f"SELECT oid::bigint, {_POSTGRES_COUNTER} FROM pg_class "  # noqa: S608 - a constant
     f"WHERE relkind = 'r' AND {_POSTGRES_COUNTER} > 0"
 )
-# The server refreshes this table only after 0.1 s without a reader. A current row has this query,
-# with its random token. Temporary tables take no locks.
-_MYSQL_HAS_WRITTEN: Final = """
-SELECT '{token}', trx_query LIKE '%{token}%', trx_rows_modified > 0 AND trx_tables_locked > 0
-FROM (SELECT 1) AS one
-    LEFT JOIN information_schema.innodb_trx ON trx_mysql_thread_id = CONNECTION_ID()
-"""
-_MYSQL_PAUSES: Final = (0.0, 0.11, 0.2)
 
 _COMMENTS: Final = r"(?:[\s(]|--[^\n]*|\#[^\n]*|/\*.*?\*/)*+"
 _FIRST_WORD: Final = re.compile(rf"{_COMMENTS}(\w+)", re.DOTALL)
@@ -83,7 +73,6 @@ class StatementLog:
         self._savepoints: dict[str, tuple[bool, bool]] = {}
         # PostgreSQL's counters by table, from before the first statement that may hide a write.
         self._counters: dict[int, int] | None = None
-        self._may_have_hidden_writes = False  # on MySQL, which has no such counters
         # sqlite3's row count omits the writes of triggers, and rows of RETURNING that have not been
         # fetched. So its `total_changes` is read before a write, and kept if the count is 0.
         self._changes_before_write = 0
@@ -92,8 +81,6 @@ class StatementLog:
     def expect(self, statement: str, connection: Any) -> None:
         """Read the counters that will show the writes which a statement does not report."""
         dialect = connection.dialect.name
-        if dialect in ("mysql", "mariadb") and not self._may_have_hidden_writes:
-            self._may_have_hidden_writes = _may_hide_write(statement)
         if self.has_changed_rows:
             return
         if dialect == "sqlite":
@@ -148,7 +135,7 @@ class StatementLog:
                 return _ask_postgres(driver, _match_growth(self._counters))
             return _ask_postgres(driver)
         if not self.has_changed_rows:
-            return self._may_have_hidden_writes and _ask_mysql(driver)
+            return False
         if hasattr(driver, "total_changes"):
             return has_uncommitted_writes(driver)
         if self._has_temporary_table:
@@ -307,18 +294,6 @@ def _ask_postgres(driver: Any, has_counted: str = _POSTGRES_HAS_COUNTED) -> bool
     with closing(driver.cursor()) as cursor:
         cursor.execute(_POSTGRES_HAS_WRITTEN.format(has_counted))
         return cursor.fetchone() is not None
-
-
-def _ask_mysql(driver: Any) -> bool:
-    """Raises without the ``PROCESS`` privilege, which leaves the transaction intact."""
-    with closing(driver.cursor()) as cursor:
-        for pause in _MYSQL_PAUSES:
-            time.sleep(pause)
-            cursor.execute(_MYSQL_HAS_WRITTEN.format(token=secrets.token_hex(8)))
-            [(_token, is_current, has_written)] = cursor.fetchall()
-            if is_current:
-                return bool(has_written)
-    return False
 
 
 def _list_sqlite_files(driver: Any) -> list[str]:

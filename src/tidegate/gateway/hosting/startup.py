@@ -6,36 +6,43 @@ import asyncio
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
-from weakref import WeakSet
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
 _is_marked: Final = ContextVar("tidegate startup", default=False)
-_marked_loops: Final[WeakSet[asyncio.AbstractEventLoop]] = WeakSet()
 
 
 @asynccontextmanager
 async def mark_startup(_app: object) -> AsyncIterator[None]:
-    """A lifespan to enter before the application's own."""
+    """A lifespan to enter before the application's own. The mark lasts until `end_startup`."""
     _is_marked.set(True)
-    _marked_loops.add(asyncio.get_running_loop())
     try:
         yield
     finally:
-        _is_marked.set(False)  # without a token, because a test may exit in another task
+        end_startup()
+
+
+def end_startup() -> None:
+    """Remove the mark. It keeps no token, because a test may exit a lifespan in another task."""
+    _is_marked.set(False)
 
 
 def is_in_startup() -> bool:
-    """Return whether an application's lifespan may have called the running coroutine."""
-    if _is_marked.get():
-        return True
-    # A router or a mounted application does not know the application that includes it, and so
-    # cannot mark that application's lifespan. But each server runs it in a task of that name.
-    is_before_mark = asyncio.get_running_loop() not in _marked_loops
-    return is_before_mark and any(map(_is_lifespan, asyncio.all_tasks()))
+    """Return whether an application's lifespan has called the running coroutine."""
+    return _is_marked.get() or _serves_lifespan(asyncio.capture_call_graph(limit=0))
 
 
-def _is_lifespan(task: asyncio.Task[object]) -> bool:
-    function = getattr(task.get_coro(), "__qualname__", "")
-    return "lifespan" in f"{task.get_name()} {function}".lower()
+def _serves_lifespan(graph: asyncio.FutureCallGraph | None) -> bool:
+    """Return whether a task, or one that awaits it, is the server's task for the lifespan.
+
+    A router or a mounted application does not know the application that includes it, and so cannot
+    mark that application's lifespan.
+    """
+    if graph is None:
+        return False
+    if isinstance(graph.future, asyncio.Task):
+        function = getattr(graph.future.get_coro(), "__qualname__", "")
+        if "lifespan" in function.lower():
+            return True
+    return any(map(_serves_lifespan, graph.awaited_by))

@@ -17,7 +17,7 @@ from starlette.concurrency import run_in_threadpool
 from starlette.requests import Request as StarletteRequest
 
 from tidegate.errors import ConfigError
-from tidegate.gateway.hosting.startup import mark_startup
+from tidegate.gateway.hosting.startup import end_startup, mark_startup
 from tidegate.live.asgi import routes
 from tidegate.live.asgi.litestar_sessions import SessionGuard
 from tidegate.live.asgi.login_queue import ReadAhead, wait_for_login_turn
@@ -222,6 +222,7 @@ def _add_lifespan(app: Litestar, get_service: Callable[[], LiveService]) -> None
 
     async def start() -> None:
         await cleanup.get().enter_async_context(get_service().lifespan())
+        end_startup()
 
     managers = app._lifespan_managers  # noqa: SLF001 - public only in the constructor
     managers.insert(0, mark_startup)

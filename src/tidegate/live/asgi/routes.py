@@ -20,7 +20,7 @@ from starlette.routing import Mount, NoMatchFound, Route, Router
 
 from tidegate.errors import ConfigError
 from tidegate.gateway import Grant
-from tidegate.gateway.hosting.startup import mark_startup
+from tidegate.gateway.hosting.startup import end_startup, mark_startup
 from tidegate.live.asgi.login_queue import ReadAhead, wait_for_login_turn
 from tidegate.live.asgi.requests import (
     describe_route,
@@ -143,6 +143,7 @@ def add_routes(
         track_requests(app, renew_sessions=renew_sessions)
         # The application's comes first, because it may create the tables.
         async with mark_startup(app), own_lifespan(app) as state, get_service().lifespan():
+            end_startup()
             yield state
 
     router.lifespan_context = lifespan
