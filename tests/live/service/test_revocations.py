@@ -15,8 +15,6 @@ from tests.support.servers import serve_app
 from tidegate import Gateway, Live
 from tidegate.errors import BrokerUnavailable, RevocationNotStored
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def unreachable():
