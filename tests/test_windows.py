@@ -118,8 +118,8 @@ def test_the_default_history_stays_in_memory(tmp_path):
 
 def test_posix_commands_refuse(tmp_path):
     commands = [
-        "serve --port 0 --workers 2",
-        f"serve --port 0 --pid-file {tmp_path}/pid",
+        "serve --dev --port 0 --workers 2",
+        f"serve --dev --port 0 --pid-file {tmp_path}/pid",
         f"drain --pid-file {tmp_path}/pid",
         "pipe --url http://127.0.0.1:1 news -- true",
         "publish --url http://127.0.0.1:1 news --stdin",

@@ -26,11 +26,6 @@ def test_jwt_error_uses_the_server_message():
     )
 
 
-@pytest.mark.parametrize("token", [None, "x"])
-def test_closed_server_error_uses_its_message(token):
-    assert explain_unauthorized(token, "start it with --dev") == "start it with --dev (401)"
-
-
 @pytest.mark.parametrize(
     "problem", ["ConnectError: All connection attempts failed", "ConnectTimeout"]
 )

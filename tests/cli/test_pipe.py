@@ -578,10 +578,10 @@ def test_channel_events_carry_the_run_id(served, channel, cli):
 
 def test_denied_channel_prevents_the_command(cli, tmp_path):
     marker = tmp_path / "ran"
-    with serve_app(create_app(ServerSettings(dev=True, port=0))) as url:
+    with serve_app(create_app(ServerSettings(token="secret", port=0))) as url:
         done = cli("pipe", "room:1", "--", "touch", marker, url=url)
     assert done.returncode == 1
-    assert "--dev" in done.stderr
+    assert "--token" in done.stderr
     assert done.stderr.endswith("; the command was not run\n")
     assert not marker.exists()
 

@@ -128,13 +128,6 @@ async def test_missing_or_wrong_token_fails_immediately(kind):
             await door.attach()
 
 
-async def test_closed_channels_error_names_server_options(channel):
-    with serve_app(create_app(ServerSettings(dev=True, port=0))) as url:
-        async with ChannelTargetPublisher(url, channel, token="any") as door:
-            with pytest.raises(RejectedError, match=r"--token .* --dev"):
-                await door.attach(60.0)
-
-
 @pytest.mark.parametrize("status", [429, 502, 503])
 async def test_temporary_statuses_are_retryable(kind, status):
     with serve_app(answering(status)) as url:

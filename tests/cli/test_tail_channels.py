@@ -112,15 +112,6 @@ def test_channels_that_are_not_served_are_named(cli):
             assert b"open: room:1\n" in said
 
 
-def test_closed_channels_error_names_server_options(cli):
-    with serve_app(create_app(ServerSettings(dev=True, port=0))) as url:
-        done = cli("tail", "room:1", "--token", "any", url=url)
-    assert done.returncode == 1
-    assert "--token TOKEN" in done.stderr
-    assert "--dev" in done.stderr
-    assert done.stderr.count("\n") == 1
-
-
 # -- over restarts -------------------------------------------------------------------------
 
 

@@ -10,11 +10,8 @@ _TLS_MARKERS = ("SSL", "CERTIFICATE", "TLS")
 def explain_unauthorized(token: str | None, message: str = "") -> str:
     """Explain a 401, given the token that was sent and the server's message.
 
-    The server's message is preferred when it is more specific: the server has no access configured,
-    so no token would help, or it explains why this token is invalid.
+    The server's message is preferred if it explains why this token is invalid.
     """
-    if "--dev" in message:
-        return f"{message} (401)"
     if token is None:
         return "the server requires a token (401); pass --token or set TIDEGATE_TOKEN"
     if message and not message.startswith(_GENERIC_401_PREFIX):

@@ -137,9 +137,9 @@ async def test_the_outbox_commands(tmp_path, cli, monkeypatch):
     ("command", "target"),
     [
         ("relay", "memory"),
-        ("serve --port 0", "live"),
+        ("serve --dev --port 0", "live"),
         pytest.param("relay", "live", marks=pytest.mark.long),
-        pytest.param("serve --port 0", "memory", marks=pytest.mark.long),
+        pytest.param("serve --dev --port 0", "memory", marks=pytest.mark.long),
     ],
 )
 async def test_a_standalone_relay_reports_why_it_cannot_start(tmp_path, command, target):

@@ -10,3 +10,4 @@ DATABASES["archive"] = {
     "NAME": "archive.db",
     "TEST": {"NAME": "test_archive.db", "DEPENDENCIES": []},
 }
+SILENCED_SYSTEM_CHECKS = ["tidegate.W006"]  # the archive is no tenant, so it shares the channels
