@@ -16,7 +16,7 @@ def describe(name, **more):
 
 settings.configure(
     SECRET_KEY="test", ALLOWED_HOSTS=["*"], ROOT_URLCONF=__name__,
-    INSTALLED_APPS=["tidegate.django"],
+    INSTALLED_APPS=["tidegate.django"], SILENCED_SYSTEM_CHECKS=["tidegate.W006"],
     DATABASES={{
         "default": describe("site.db", ATOMIC_REQUESTS=True, OPTIONS={options}),
         "other": describe("other.db"),
