@@ -289,7 +289,7 @@ def test_rejected_line_is_located_in_its_batch(cli, served, target):
 
 
 def test_invalid_first_line_publishes_nothing(cli, served, session_id):
-    done = cli("publish", f"session/{session_id}", "--ndjson", stdin=b"[]\n", url=served.url)
+    done = cli("publish", f"session/{session_id}", "--ndjson", stdin=b"7\n", url=served.url)
     assert done.returncode == 2
     assert done.stderr == "tidegate: line 1 is not a JSON object; nothing was published\n"
 

@@ -270,7 +270,11 @@ def _note_join(session: Any, transaction: Any, connection: Any) -> None:
 
 
 def _expect_statement(connection: Any, _cursor: object, statement: object, *_: object) -> None:
-    if _thread.transactions is not None and _note_use(connection):
+    if _thread.transactions is None or not _note_use(connection):
+        return
+    # The inbox commits its own transactions, and its watchdog would not see the query of `expect`.
+    pool = sys.modules.get("tidegate.backends.sql.pool")  # without it, nothing is watched
+    if pool is None or pool.get_watch(connection) is None:
         _statements[connection].expect(read_sent_text(statement, connection), connection)
 
 
