@@ -519,12 +519,11 @@ class Profile(BaseModel):
     theme: Theme | None = None
 
 
-def test_a_dict_that_is_assigned_in_place_of_a_model_fails_the_query(site, caplog):
+def test_a_dict_that_is_assigned_in_place_of_a_model_is_filtered(site):
     profile = Profile()
     profile.theme = SETTINGS
     query = site.live.query("news", response_model=list[Profile])(lambda: [profile])
-    assert site.read_query(query) == "query_failed"
-    assert PRIVATE not in caplog.text
+    assert site.read_query(query) == [{"theme": {"theme": "dark"}}]
 
 
 def test_another_model_does_not_skip_an_instances_exclude_if(site, caplog):
